@@ -212,6 +212,8 @@ api_methods! {
     FinishSteps     => Worker,    Namespace, Changes, Leader,  Short,  "work as a worker";
     CancelById      => Submitter, Namespace, Changes, Leader,  Short,  "retry, cancel or dismiss calls";
     DeleteCall      => Submitter, Namespace, Changes, Leader,  Short,  "delete finished calls";
+    ListGroupKeys   => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
+    UpdateGroupKey  => Submitter, Namespace, Changes, Leader,  Short,  "submit or change tasks";
 }
 
 impl ApiMethod {

@@ -114,9 +114,20 @@ pub const HELD_ANSWERS_BYTES_MAX: u64 = 256 * 1024;
 /// deployment.
 pub const KNOWN_RELEASES_MAX: usize = 64;
 
-/// Number of calls that a lane of a job's backlog admits ahead of the workers. It equals the number
-/// of reports that the leader records in one round.
+/// Number of calls that the lanes of a rotation admit ahead of the workers. It equals the number of
+/// reports that the leader records in one round.
 pub const ADMITTED_CALLS_MAX: u64 = 256;
+
+/// Highest weight of a group key. A key with this weight still fits a round into its places.
+pub const GROUP_KEY_WEIGHT_MAX: u32 = 100;
+
+/// Maximum number of a job's group keys that have settings. They are deleted in one command, when
+/// the job is.
+pub const CONFIGURED_GROUP_KEYS_MAX: u32 = 10_000;
+
+/// Number of lanes from which a group key gets no calls for a further queue. Each change of a key
+/// with a limit reads all its lanes.
+pub const LANES_PER_GROUP_KEY_MAX: usize = 256;
 
 /// Maximum number of causes by which a job's failed calls are told apart. Each cause sends an alert
 /// of its own.

@@ -192,7 +192,7 @@ pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, St
     records.into_iter().map(|(key, session)| Ok((keys::Session::parts(&key)?, session))).collect()
 }
 
-/// Returns the oldest ready run for each combination of priority and demands (what a run requires
+/// Returns the first ready run for each combination of priority and demands (what a run requires
 /// of a worker).
 pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, StorageFault> {
     let mut positions = Vec::new();
@@ -207,7 +207,7 @@ pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, 
 
 /// Returns the first run from each set of similar ready runs, and from each set of similar blocked
 /// runs. A ready run waits for a worker, and a blocked run for its group. Runs are similar if their
-/// index keys differ only in due time and run id.
+/// index keys differ only in turn, due time and run id.
 pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFault> {
     let ready = (Table::Ready, (Vec::new(), END_KEY.to_vec()));
     let blocked = (Table::Groups, keys::Blocked::all());
@@ -222,7 +222,10 @@ pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFa
             if let Some(run) = read_run(view, id)? {
                 runs.push(run);
             }
-            from = Key::end_of_similar_runs(&key);
+            from = match table {
+                Table::Ready => Key::end_of_ready_runs_with_priority(keys::Ready::parts(&key)?),
+                _ => Key::end_of_similar_runs(&key),
+            };
         }
     }
     Ok(runs)
@@ -308,6 +311,7 @@ mod tests {
             [(1, 9, 500), (1, 9, 600), (1, -128, 100), (1, -128, 200), (u64::MAX, -128, 300)];
         let places = places.map(|(class, priority, due)| ReadyPosition {
             class,
+            turn: 0,
             priority,
             due: Timestamp::from_millis(due),
             run: RunId::new(TaskId(1), due.unsigned_abs()),

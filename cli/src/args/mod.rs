@@ -281,7 +281,7 @@ pub(crate) enum Verb {
     Pause(Pause),
     /// Resume paused tasks
     #[command(after_help = "Example:\n  schedcli resume report")]
-    Resume(TaskSelection),
+    Resume(Resume),
     /// Change a task's start time
     Move(MoveTask),
     /// Remove tasks from the queue permanently
@@ -314,6 +314,8 @@ pub(crate) enum Verb {
         #[command(subcommand)]
         what: Option<queues::QueuesVerb>,
     },
+    /// List the group keys of a job, such as its customers; give one a weight or a limit
+    GroupKeys(queues::GroupKeys),
     /// Close problems by hand, or give up failed calls of a job
     Dismiss(Dismiss),
     /// Set the outcome of LOST runs, whose workers never reported a result
@@ -506,8 +508,20 @@ pub(crate) struct Pause {
     pub(crate) tasks: TaskSelection,
     #[command(flatten)]
     pub(crate) request: request::Pause,
+    /// Pause only the job's calls with this group key
+    #[arg(long, value_name = "K", conflicts_with_all = ["until", "note"])]
+    pub(crate) group_key: Option<String>,
     #[command(flatten)]
     pub(crate) zone: TimeZoneArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Resume {
+    #[command(flatten)]
+    pub(crate) tasks: TaskSelection,
+    /// Resume only this group key of the job
+    #[arg(long, value_name = "K")]
+    pub(crate) group_key: Option<String>,
 }
 
 #[derive(Args, Debug)]

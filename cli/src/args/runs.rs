@@ -9,7 +9,8 @@ use crate::flags::{parse_integer, parse_key_value};
 #[derive(Args, Debug)]
 #[command(after_help = "The task declares its parameters; `schedcli get` shows them. They reach \
                         the process as SCHED_PARAM_K.\n\n\
-                        Example:\n  schedcli run report --param DAY=2027-03-01 --wait")]
+                        Examples:\n  schedcli run report --param DAY=2027-03-01 --wait\n  \
+                        schedcli run shop.send --args '{\"order\": 42}'")]
 pub(crate) struct RunNow {
     /// The task
     #[arg(value_name = "ID|NAME")]
@@ -17,6 +18,12 @@ pub(crate) struct RunNow {
     /// A parameter of the run; may be repeated
     #[arg(long, value_name = "K=V", value_parser = parse_key_value)]
     pub(crate) param: Vec<(String, String)>,
+    /// Call a job with these arguments
+    #[arg(long, value_name = "JSON", conflicts_with = "param", value_parser = parse_json)]
+    pub(crate) args: Option<String>,
+    /// The group key of that call
+    #[arg(long, value_name = "K", requires = "args")]
+    pub(crate) group_key: Option<String>,
     /// Wait until the run has ended; exit with 1 when it failed
     #[arg(long)]
     pub(crate) wait: bool,
@@ -67,9 +74,11 @@ pub(crate) struct RunIdsArgs {
     pub(crate) runs: Vec<String>,
 }
 
+const CALL_SELECTION_FLAGS: [&str; 5] = ["all", "key", "group_key", "error", "cause"];
+
 /// The flags that select many calls of a job.
 #[derive(Args, Debug)]
-#[command(group(clap::ArgGroup::new("many").args(["all", "key", "error", "cause"]).multiple(true)))]
+#[command(group(clap::ArgGroup::new("many").args(CALL_SELECTION_FLAGS).multiple(true)))]
 pub(crate) struct CallSelection {
     /// All failed calls of the job
     #[arg(long, conflicts_with = "CallFilter")]
@@ -213,4 +222,12 @@ pub(crate) struct WaitArgs {
     /// Maximum time to wait [default: no limit]
     #[arg(long, value_name = "D")]
     pub(crate) timeout: Option<String>,
+}
+
+/// Checks that a text is JSON, and keeps it as it is.
+fn parse_json(text: &str) -> Result<String, String> {
+    match serde_json::from_str::<serde::de::IgnoredAny>(text) {
+        Ok(_) => Ok(text.to_owned()),
+        Err(error) => Err(format!(r#"{error}; expected JSON, such as {{"id": 1}}"#)),
+    }
 }

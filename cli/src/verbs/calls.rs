@@ -1,4 +1,4 @@
-//! Retries, cancels and dismisses many calls of a job.
+//! Calls a job, and retries, cancels and dismisses many of its calls.
 //!
 //! A job is a task that an application defines, and each *call* is one of its runs. A job can have
 //! too many calls to change at once. So one request starts a *sweep*, in which the cluster works
@@ -12,7 +12,7 @@ use sched_proto::convert::to_wire;
 use sched_proto::show::State;
 
 use super::{CommandContext, confirm, require_terminal};
-use crate::args::CallSelection;
+use crate::args::{CallSelection, RunNow};
 use crate::error::CliError;
 use crate::output::{escape_controls, print_message};
 use crate::view::job::{calls_of, format_counts, format_sweep};
@@ -25,7 +25,33 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
 /// The flags that select calls, for error messages.
-const SELECTION_FLAGS: &str = "--all, --cause, --error or --key";
+const SELECTION_FLAGS: &str = "--all, --cause, --error, --group-key or --key";
+
+/// Enqueues one call of a job that exists, so that a mistyped name creates no job.
+pub(super) async fn call_job(
+    cluster: &CommandContext,
+    flags: &RunNow,
+    arguments: &str,
+) -> Result<v1::RunReply, CliError> {
+    let task = cluster.fetch_task(&flags.task).await?;
+    let spec = task.spec.unwrap_or_default();
+    let Some(job) = spec.name.filter(|_| task.job.is_some()) else {
+        let message = format!("{} is not a job, so it takes --param and no --args", flags.task);
+        return Err(CliError::Usage(message));
+    };
+
+    let call = v1::NewCall {
+        job,
+        args: arguments.as_bytes().to_vec().into(),
+        group_key: flags.group_key.clone(),
+        request_id: flags.request_id.clone(),
+        ..Default::default()
+    };
+    let request =
+        v1::EnqueueRequest { request: None, namespace: spec.namespace, calls: vec![call] };
+    let run = cluster.client.call(request).await?.runs.pop();
+    Ok(v1::RunReply { run, task: task.id, ..Default::default() })
+}
 
 /// Returns the jobs among the arguments, each with the argument that names it. Unknown tasks are
 /// left for the verb to report.
@@ -104,7 +130,8 @@ pub(super) async fn try_sweep(
 
     if !is_confirmed {
         let calls = describe_selected_calls(filter.as_ref(), cancels_all);
-        let action = format!("{} {calls}", State(change)).to_lowercase();
+        let verb = State(change).to_string().to_lowercase();
+        let action = format!("{verb} {calls}");
         confirm_loss(&action, &words[0], &job)?;
     }
 
@@ -130,14 +157,19 @@ pub(super) async fn try_sweep(
 }
 
 /// Describes the calls that a sweep will change, for the question to the user.
-fn describe_selected_calls(filter: Option<&v1::CallFilter>, cancels_all: bool) -> &'static str {
-    match filter {
-        Some(v1::CallFilter { key: None, .. }) => {
+fn describe_selected_calls(filter: Option<&v1::CallFilter>, cancels_all: bool) -> String {
+    let calls = match filter {
+        Some(v1::CallFilter { key: None, group_key: None, .. }) => {
             "the calls whose last try has failed that way, unless they were retried since"
         }
         Some(_) => "the matching calls",
         None if cancels_all => "all unfinished calls",
         None => "all failed calls",
+    };
+
+    match filter.and_then(|filter| filter.group_key.as_ref()) {
+        Some(group_key) => format!("{calls} with the group key {group_key:?}"),
+        None => calls.to_owned(),
     }
 }
 

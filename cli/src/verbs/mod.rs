@@ -15,6 +15,7 @@ mod config;
 mod cron;
 mod enqueue;
 mod export;
+mod group_keys;
 mod import;
 mod members;
 mod next;
@@ -377,6 +378,7 @@ async fn execute_on_cluster(
         Verb::Cluster(verb) => members::run_cluster_command(cluster, &verb, deadline).await,
         Verb::Calendar(verb) => calendar::run_calendar_command(cluster, &verb).await,
         Verb::Queues { what } => queues::run_queues_command(cluster, what).await,
+        Verb::GroupKeys(args) => group_keys::run_group_keys_command(cluster, args).await,
         Verb::Workers { what } => workers::run_workers_command(cluster, what).await,
         Verb::Next(next) => next::next_with_cluster_calendars(cluster, &next).await,
         Verb::Export(export) => export::export(cluster, &export).await,

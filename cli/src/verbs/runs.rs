@@ -35,7 +35,10 @@ const TRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Starts a manual run of a task. With `--wait`, waits for the end of that run.
 pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Result<(), CliError> {
     let task = cluster.task_ref(&args.task);
-    let reply = cluster.client.trigger(&task, &args.param, args.request_id.as_deref()).await?;
+    let reply = match &args.args {
+        Some(arguments) => calls::call_job(cluster, args, arguments).await?,
+        None => cluster.client.trigger(&task, &args.param, args.request_id.as_deref()).await?,
+    };
     cluster.print_one(&reply, format_run_ids)?;
 
     let v1::RunReply { run, warnings, .. } = reply;

@@ -9,7 +9,9 @@ use sched_proto::convert::to_wire;
 use sched_proto::show::{Condition, decode_task_spec, sort_failing_first};
 use sched_proto::v1::TaskState;
 
+use super::group_keys;
 use super::{CommandContext, Page, TaskOrRun, calls, fetch_list};
+use crate::args::Resume;
 use crate::args::{
     Dequeue, Format, LedgerArgs, ListTasksArgs, MoveTask, Pause, TaskOrRunArg, TaskSelection,
     TaskStateArg,
@@ -147,6 +149,11 @@ async fn select_tasks(
 }
 
 pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), CliError> {
+    if let Some(group_key) = &args.group_key {
+        let is_paused = true;
+        return group_keys::set_paused(cluster, &args.tasks, group_key, is_paused).await;
+    }
+
     let tasks = select_tasks(cluster, &args.tasks, PauseFilter::NotPaused).await?;
     let mut requests = Vec::new();
     for task in &tasks {
@@ -160,8 +167,13 @@ pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), 
     outcome
 }
 
-pub(super) async fn resume(cluster: &CommandContext, args: &TaskSelection) -> Result<(), CliError> {
-    let tasks = select_tasks(cluster, args, PauseFilter::Paused).await?;
+pub(super) async fn resume(cluster: &CommandContext, args: &Resume) -> Result<(), CliError> {
+    if let Some(group_key) = &args.group_key {
+        let is_paused = false;
+        return group_keys::set_paused(cluster, &args.tasks, group_key, is_paused).await;
+    }
+
+    let tasks = select_tasks(cluster, &args.tasks, PauseFilter::Paused).await?;
     let requests = tasks
         .iter()
         .map(|task| (task, v1::ResumeRequest { request: None, task: cluster.wire_task_ref(task) }));

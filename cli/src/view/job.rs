@@ -90,14 +90,26 @@ fn format_job_summary(job: &v1::Job) -> String {
     let backlog = job.oldest_unix_ms.map(|due| format!("{} old, {outlook}", format_age(due)));
     let versions =
         (job.versions > 1).then(|| format!("{}; new options hold once they agree", job.versions));
+    let group_keys = (job.configured_group_keys > 0).then(|| {
+        format!("{} with settings; `schedcli group-keys` lists them", job.configured_group_keys)
+    });
 
     format_key_values(&[
         ("calls", Some(calls)),
         ("per minute", Some(rates)),
         ("backlog", backlog),
+        ("waits", job.waits.map(format_percentiles)),
+        ("durations", job.durations.map(format_percentiles)),
+        ("group keys", group_keys),
         ("workers", Some(job.workers.to_string())),
         ("versions", versions),
     ])
+}
+
+fn format_percentiles(percentiles: v1::Percentiles) -> String {
+    let v1::Percentiles { p50_ms, p95_ms, p99_ms } = percentiles;
+    let [p50, p95, p99] = [p50_ms, p95_ms, p99_ms].map(format_duration);
+    format!("p50 {p50}, p95 {p95}, p99 {p99}, in the last hour")
 }
 
 #[cfg(test)]

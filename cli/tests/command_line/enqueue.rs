@@ -102,12 +102,21 @@ async fn every_policy_has_a_flag_that_reaches_the_cluster() {
         PolicyValueKind::Flag => format!("--{} ", policy.name.replace('_', "-")),
         _ => format!("--{} '{}' ", policy.name.replace('_', "-"), policy.example),
     };
-    // The example of `overlap` queues, which `each_worker` excludes, as it does a rate.
-    let (overlap, others): (Vec<_>, Vec<_>) =
-        POLICIES.iter().partition(|policy| ["overlap", "group", "rate"].contains(&policy.name));
-    for (policies, name) in [(overlap, "a"), (others, "b")] {
-        let flags =
-            policies.iter().copied().map(flag).collect::<String>() + "--sample ok --name " + name;
+
+    // Some policies exclude each other, and some are only for jobs.
+    let task_with = |policy: &PolicyField| match policy.name {
+        "overlap" | "group" | "rate" => "--sample ok --name a",
+        "concurrency" | "group_key_concurrency" => "--manual --queue q --job --name b",
+        "group_key_rate" | "group_key_ordered" => "--manual --queue q --job --name c",
+        _ => "--sample ok --name d",
+    };
+    let mut tasks = std::collections::BTreeMap::<_, Vec<_>>::new();
+    for policy in POLICIES {
+        tasks.entry(task_with(policy)).or_default().push(policy);
+    }
+
+    for (task, policies) in tasks {
+        let flags = policies.iter().copied().map(flag).collect::<String>() + task;
         let spec = enqueue_and_read_spec(&cluster, &flags).await;
         for policy in policies {
             assert_eq!(spec.policy.get(policy.name), Some(policy.example), "{}", policy.name);

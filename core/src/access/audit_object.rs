@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
 use crate::alerts::problem::ProblemId;
-use crate::ids::{NodeId, RunId, TaskId};
+use crate::ids::{NodeId, RunId, TaskId, TaskRef};
 
 /// An object that a request has changed, or that a backup has given away.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, IntoStaticStr)]
@@ -72,6 +72,8 @@ pub enum AuditObject {
     Step { run: RunId, name: String },
     /// The calls with an external id.
     ExternalId { namespace: String, name: String },
+    /// A group key of a job. The job is named as the request has named it.
+    GroupKey { task: TaskRef, name: String },
 }
 
 /// What the audit log keeps of an answer's value.
@@ -134,6 +136,7 @@ impl AuditObject {
             Answer { run: Some(run), name, verdict, .. } => vec![run, name, verdict],
             Answer { task, name, verdict, .. } => vec![task, name, verdict],
             Step { run, name } => vec![run, name],
+            GroupKey { task, name } => vec![task, name],
             Token(id) => vec![id],
             NewToken { id, name } => vec![id, name],
             SignOnToken { id, provider, name, subject } => vec![id, provider, name, subject],

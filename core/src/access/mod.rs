@@ -460,7 +460,8 @@ pub(crate) fn is_plain_word(name: &str) -> bool {
     !name.starts_with('-') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c))
 }
 
-pub(crate) fn denied_error(message: impl Into<String>) -> Rejection {
+/// Returns the rejection for a caller that lacks a right. `message` says which.
+pub fn denied_error(message: impl Into<String>) -> Rejection {
     Rejection::Denied { problem: message.into() }
 }
 

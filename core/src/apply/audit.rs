@@ -208,6 +208,9 @@ fn changed_object(command: &Command, reply: &Reply) -> Option<AuditObject> {
         (Command::CancelById { namespace, external_id, .. }, _) => {
             AuditObject::ExternalId { namespace: namespace.clone(), name: external_id.clone() }
         }
+        (Command::UpdateGroupKey { task, group_key, .. }, _) => {
+            AuditObject::GroupKey { task: task.clone(), name: group_key.clone() }
+        }
         (Command::Enqueue { .. }, Reply::Runs(runs)) => {
             let count = runs.len() as u64;
             AuditObject::Calls { count, first: *runs.first()?, last: *runs.last()? }

@@ -20,6 +20,7 @@ use crate::history::ledger::{LedgerLine, LedgerLineContent, MissedRange};
 use crate::history::minute::{self, start_of_minute};
 use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
 use crate::jobs::CallStage;
+use crate::jobs::lanes::LaneColumn;
 use crate::limits;
 use crate::run::Run;
 use crate::run::reason::NoRunReason;
@@ -102,8 +103,25 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) last_session: LastRead<Session>,
 }
 
-/// The stage of a call, and its lane and due time if a lane counts it.
-type CallPlace = (CallStage, Option<(u64, Timestamp)>);
+/// Where a call is counted.
+#[derive(PartialEq)]
+pub(crate) struct CallPlace {
+    pub(crate) stage: CallStage,
+    /// `None` once the call needs no more work or attention.
+    pub(crate) lane: Option<LanePlace>,
+}
+
+/// The lane of a call, and the call's place in it.
+#[derive(PartialEq)]
+pub(crate) struct LanePlace {
+    pub(crate) group_key: String,
+    pub(crate) id: u64,
+    pub(crate) priority: Option<i8>,
+    pub(crate) queue: Option<String>,
+    pub(crate) column: LaneColumn,
+    pub(crate) due: Timestamp,
+    pub(crate) turn: u64,
+}
 
 /// The move of a call from one place to another. `None` means that the call is created or deleted.
 pub(crate) struct CallChange {
@@ -112,6 +130,8 @@ pub(crate) struct CallChange {
     pub(crate) to: Option<CallPlace>,
     pub(crate) ended_at: Timestamp,
     pub(crate) ran_ms: u64,
+    /// Set if this is the call's first start.
+    pub(crate) waited_ms: Option<i64>,
 }
 
 /// State that [`ApplyContext::rollback`] restores, besides the staged changes.

@@ -110,27 +110,29 @@ pub(crate) fn task_list_sort_times(
 /// must handle. A child run uses the indexes of children instead of the index of unfinished runs,
 /// and has no keys once it has ended.
 ///
-/// A call is also in its job's index of calls, and in that of external ids. It joins the index of
-/// unfinished runs only when it is admitted, so that a backlog does not bury the runs of other
-/// tasks.
-pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 6] {
+/// A call is also in its job's index of calls, and in those of its group key and its external id.
+/// It joins the index of unfinished runs only when it is admitted, so that a backlog does not bury
+/// the runs of other tasks.
+pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 8] {
     let stage = run.call_stage();
     let (ended, number) = run.call_position();
-    let call_key = stage.map(|stage| Key::JobCall(run.id.task, stage, ended, number));
+    let entry = |group_key| Some(Key::JobCall(run.id.task, group_key, stage?, ended, number));
+    let call_key = entry(None);
+    let grouped_key = if run.group_key().is_empty() { None } else { entry(Some(run.group_key())) };
     let id_key = run.external_id().map(|id| Key::ExternalId(&run.namespace, id, run.id));
     let timer_key =
         due_at(run).map(|due| Key::Waiting(run.policy.priority, due, WaitingEntry::Run(run.id)));
 
     if run.state.is_terminal() {
         if run.child.is_some() {
-            return [timer_key, None, None, None, None, None];
+            return [timer_key, None, None, None, None, None, None, None];
         }
 
         let outcome = run_outcome(run.state);
         let ended_at = run.times.ended_at;
         let ended_key = ended_at.map(|at| Key::Ended(outcome, run.scheduled_at, run.id, at));
         let key_in_task = call_key.unwrap_or(Key::EndedOfTask(run.id.task, outcome, number));
-        return [ended_key, Some(key_in_task), timer_key, id_key, None, None];
+        return [ended_key, Some(key_in_task), timer_key, id_key, grouped_key, None, None, None];
     }
 
     let worker = run.required_worker();
@@ -149,7 +151,14 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 6] {
         _ => is_selective.then_some(Key::Selective(run.id)),
     };
 
-    [call_key, unfinished_key, worker_key, run_state_key(run, number), timer_key, id_key]
+    let state_key = run_state_key(run, number);
+    let is_blocked_call = stage.is_some() && run.state == RunState::Pending(Blocked);
+    let turn_key = is_blocked_call.then(|| {
+        let queue = run.queue.as_deref().unwrap_or_default();
+        Key::BlockedCall(run.id.task, run.policy.priority, queue, run.turn(), number)
+    });
+
+    [call_key, unfinished_key, worker_key, state_key, timer_key, id_key, grouped_key, turn_key]
 }
 
 /// Returns an unfinished run's key in the index for its state. `number` is the number from
@@ -164,14 +173,15 @@ fn run_state_key(run: &Run, number: u64) -> Option<Key<'_>> {
     match run.state {
         RunState::Pending(Ready) => {
             let class = run.worker_requirements_key();
-            Some(Key::Ready(ReadyPosition { class, priority, due, run: run.id }))
+            Some(Key::Ready(ReadyPosition { class, priority, turn: run.turn(), due, run: run.id }))
         }
         RunState::Pending(Blocked) => {
             let group = run.policy.group.as_ref().map_or("", |group| group.name.as_str());
             Some(Key::Blocked(&run.namespace, group, priority, due, run.id))
         }
         RunState::Pending(Backlog) => {
-            run.lane().map(|lane| Key::Backlog(run.id.task, lane, due, number))
+            let lane = run.call.as_ref()?.lane();
+            Some(Key::Backlog(run.id.task, run.group_key(), lane, due, number))
         }
         RunState::Pending(_) if run.awaits_room() => {
             Some(Key::AwaitsRoom(&run.namespace, run.root(), run.id))

@@ -359,6 +359,9 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             jobs::external_ids::cancel_by_id(ctx, namespace, external_id, *spares_started)
                 .map(Reply::Runs)
         }
+        Command::UpdateGroupKey { task, group_key, change } => {
+            jobs::group_keys::update(ctx, task, group_key, change)
+        }
         Command::Sweep { task } => sweep::take_step(ctx, *task),
         Command::DeleteCall { run } => history::delete_call(ctx, *run),
         Command::DeleteCalls { task, count } => jobs::delete_oldest_calls(ctx, *task, *count),

@@ -79,6 +79,10 @@ fn find_owner(table: Table, key: &[u8], value: &[u8]) -> Result<Owner, StorageFa
             let (task, .., number) = keys::Backlog::parts(key)?;
             Owner::Run(RunId::new(task, number))
         }
+        K::BlockedCall => {
+            let (task, .., number) = keys::BlockedCall::parts(key)?;
+            Owner::Run(RunId::new(task, number))
+        }
         K::Waiting => match keys::Waiting::parts(key)? {
             (.., WaitingEntry::Run(run)) => Owner::Run(run),
             (.., WaitingEntry::Task(task)) => Owner::Task(task),
@@ -107,6 +111,7 @@ fn find_owner(table: Table, key: &[u8], value: &[u8]) -> Result<Owner, StorageFa
         K::Published => RecordOfTask(keys::Published::parts(key)?),
         K::HeldAnswers => RecordOfTask(keys::HeldAnswers::parts(key)?),
         K::FailureCause => RecordOfTask(keys::FailureCause::parts(key)?.0),
+        K::GroupKey => RecordOfTask(keys::GroupKey::parts(key)?.0),
         K::JobMinute => RecordOfTask(keys::JobMinute::parts(key)?.0),
 
         K::Calendar => Record(keys::Calendar::parts(key)?.0.to_owned()),
@@ -120,6 +125,7 @@ fn find_owner(table: Table, key: &[u8], value: &[u8]) -> Result<Owner, StorageFa
         K::CallerRequest => Owner::ExpiryEntry,
 
         K::Lane => SharedInTask(keys::Lane::parts(key)?.0),
+        K::Rotation => SharedInTask(keys::Rotation::parts(key)?.0),
         K::CallKey => SharedInTask(keys::CallKey::parts(key)?.0),
         K::Group => Shared(keys::Group::parts(key)?.0.to_owned()),
         K::Queue => Shared(keys::Queue::parts(key)?.0.to_owned()),

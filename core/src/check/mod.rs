@@ -35,8 +35,10 @@ use crate::history::minute::MinuteTotals;
 use crate::history::outcomes::OutcomeRecord;
 use crate::ids::{RunId, SessionId, TaskId};
 use crate::jobs::calls::FailureCause;
-use crate::jobs::{CallStage, JobStatus, Lane};
-use crate::limits::{ADMITTED_CALLS_MAX, REVISIONS_MAX};
+use crate::jobs::group_keys::{GroupKeyLimits, GroupKeySettings};
+use crate::jobs::lanes::{Lane, LaneColumn, LaneCounts, Rotation};
+use crate::jobs::{CallStage, JobStatus};
+use crate::limits::REVISIONS_MAX;
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use crate::run::answers::{Answer, HeldAnswer};
 use crate::run::children::Children;
@@ -90,7 +92,9 @@ pub struct Checker {
     usage: BTreeMap<StoredKey, u64>,
     tokens: BTreeMap<u64, AccessToken>,
 
-    lanes: BTreeMap<(TaskId, u64), Lane>,
+    lanes: BTreeMap<(TaskId, String, u64), Lane>,
+    rotations: BTreeMap<Vec<u8>, Rotation>,
+    group_keys: BTreeMap<(TaskId, String), GroupKeySettings>,
     causes: BTreeMap<(TaskId, u32), FailureCause>,
     call_keys: BTreeMap<Vec<u8>, Vec<u64>>,
     steps: BTreeMap<Vec<u8>, Step>,
@@ -201,7 +205,7 @@ fn report_if_different<T: PartialEq + Debug>(
 
 type Invariant = fn(&Checker, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 18] = [
+const INVARIANTS: [Invariant; 20] = [
     indexes_match_records,
     steps_match_their_runs,
     counters_match_records,
@@ -218,6 +222,8 @@ const INVARIANTS: [Invariant; 18] = [
     revisions_belong_to_a_task,
     namespaces_count_their_usage,
     jobs_count_their_calls,
+    lanes_count_their_calls,
+    lanes_admit_what_they_may,
     jobs_leave_no_work_undone,
     call_keys_list_their_calls,
 ];
@@ -836,11 +842,10 @@ fn namespaces_count_their_usage(state: &Checker, findings: &mut Vec<String>) {
     report_if_different(findings, "counters of namespaces", &state.usage, &expected);
 }
 
-/// Checks the counters of calls: by stage, by lane and by cause of failure.
+/// Checks the counters of calls: by stage and by cause of failure.
 fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
     let mut stages = BTreeMap::new();
     let mut causes = BTreeMap::new();
-    let mut lanes = BTreeMap::<_, Lane>::new();
 
     for (run, stage) in state.calls() {
         let task = run.id.task;
@@ -848,21 +853,6 @@ fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
         stage_counts[stage as usize] += 1;
         if let Some(cause) = run.failure_cause() {
             *causes.entry((task, cause)).or_insert(0) += 1;
-        }
-
-        // A lane's *front* is a lower bound for the calls in its backlog. It cannot be recomputed,
-        // so check the stored front and copy it.
-        let Some(lane_id) = run.lane() else { continue };
-        let front = state.lanes.get(&(task, lane_id)).map(|lane| lane.front).unwrap_or_default();
-        if stage == CallStage::Backlog && (run.scheduled_at, run.id.number) < front {
-            findings.push(format!("call {} is before the front of its lane", run.id));
-        }
-
-        let lane = lanes.entry((task, lane_id)).or_insert(Lane { front, ..Lane::default() });
-        match stage {
-            CallStage::Backlog => lane.backlog += 1,
-            CallStage::Admitted => lane.admitted += 1,
-            _ => {}
         }
     }
 
@@ -872,20 +862,95 @@ fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
         .filter_map(|(id, status)| Some((*id, status.job.as_ref()?.counts)))
         .filter(|(_, counts)| counts.iter().any(|count| *count > 0));
     let stored_causes = state.causes.iter().map(|(id, cause)| (*id, cause.count));
-    for (name, is_right) in [
-        ("stage", stored_stages.eq(stages)),
-        ("cause", stored_causes.eq(causes)),
-        ("lane", state.lanes == lanes),
-    ] {
+    for (name, is_right) in
+        [("stage", stored_stages.eq(stages)), ("cause", stored_causes.eq(causes))]
+    {
         if !is_right {
             findings.push(format!("the counters of calls by {name} differ from the calls"));
         }
     }
 }
 
-/// Checks that a job has asked the leader for `Sweep` if it has an incomplete sweep, an outdated
-/// admitted call, or a lane that could admit more calls. Also checks that retention reaches every
-/// ended call, and that a deleted job leaves no records.
+/// Checks the counters of lanes, of their rotations, and of the group keys with settings.
+fn lanes_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
+    let mut counts = BTreeMap::<_, LaneCounts>::new();
+    for run in state.runs.values() {
+        let Some((call, column)) = run.call.as_ref().zip(run.lane_column()) else { continue };
+        let id = (run.id.task, run.group_key().to_owned(), call.lane());
+
+        // A lane's *front* is a lower bound for the calls in its backlog.
+        let front = state.lanes.get(&id).map(|lane| lane.front).unwrap_or_default();
+        if column == LaneColumn::Backlog && (run.scheduled_at, run.id.number) < front {
+            findings.push(format!("call {} is before the front of its lane", run.id));
+        }
+        counts.entry(id).or_default()[column] += 1;
+    }
+    let stored_counts = state.lanes.iter().map(|(id, lane)| (id.clone(), lane.counts)).collect();
+    report_if_different(findings, "counters of lanes", stored_counts, counts);
+
+    let mut members = BTreeMap::new();
+    for (id @ (task, ..), lane) in &state.lanes {
+        let has_admitted = lane.counts[LaneColumn::Admitted] > 0;
+        if lane.rotation.is_some() != has_admitted {
+            findings.push(format!("lane {id:?} has the wrong rotation: {lane:?}"));
+        }
+        if let Some((priority, queue)) = &lane.rotation {
+            *members.entry(Key::Rotation(*task, *priority, queue).encode()).or_default() += 1;
+        }
+    }
+    let stored_members =
+        state.rotations.iter().map(|(key, rotation)| (key.clone(), rotation.lanes)).collect();
+    report_if_different(findings, "lanes of rotations", stored_members, members);
+
+    let mut configured = BTreeMap::new();
+    for (task, _) in state.group_keys.keys() {
+        *configured.entry(*task).or_default() += 1;
+    }
+    let stored_configured = state
+        .statuses
+        .iter()
+        .filter_map(|(id, status)| Some((*id, status.job.as_ref()?.configured_group_keys)))
+        .filter(|(_, count)| *count > 0)
+        .collect();
+    report_if_different(findings, "group keys with settings", stored_configured, configured);
+}
+
+/// Checks that a lane with a backlog has an admitted call, unless a pause or a limit of its group
+/// key holds it back, or the leader has yet to fill it. A key that waits for its rate has a timer.
+fn lanes_admit_what_they_may(state: &Checker, findings: &mut Vec<String>) {
+    let mut key_counts = BTreeMap::<_, LaneCounts>::new();
+    for ((task, group_key, _), lane) in &state.lanes {
+        *key_counts.entry((*task, group_key.as_str())).or_default() += lane.counts;
+    }
+
+    let has_timer =
+        |run: &&Run| run.lane_column() == Some(LaneColumn::Backlog) && run.rate_timer.is_some();
+    let keys_with_timer: BTreeSet<_> =
+        state.runs.values().filter(has_timer).map(|run| (run.id.task, run.group_key())).collect();
+
+    for ((task, group_key, id), lane) in &state.lanes {
+        let Some(status) = state.statuses.get(task) else { continue };
+        let is_idle = lane.counts[LaneColumn::Backlog] > 0 && lane.rotation.is_none();
+        if !is_idle || status.pause.is_some() || state.contains(&Key::Sweeping(*task)) {
+            continue;
+        }
+
+        let settings = state.group_keys.get(&(*task, group_key.clone()));
+        let limits = GroupKeyLimits::new(status, group_key, settings.copied().unwrap_or_default());
+        let key = (*task, group_key.as_str());
+        let counts = key_counts[&key];
+
+        let will_wake = keys_with_timer.contains(&key) || counts[LaneColumn::Admitted] > 0;
+        let awaits_rate = limits.rate.is_some() && will_wake;
+        if !limits.is_paused && limits.free_capacity(&counts) > 0 && !awaits_rate {
+            findings.push(format!("lane {id} of job {task} and key {group_key:?} is stuck"));
+        }
+    }
+}
+
+/// Checks that a job has asked the leader for `Sweep` if it has an incomplete sweep or an outdated
+/// admitted call. Also checks that retention reaches every ended call, and that a deleted job
+/// leaves no records.
 fn jobs_leave_no_work_undone(state: &Checker, findings: &mut Vec<String>) {
     let is_sweeping = |task| state.contains(&Key::Sweeping(task));
 
@@ -894,7 +959,7 @@ fn jobs_leave_no_work_undone(state: &Checker, findings: &mut Vec<String>) {
         let Some(status) = state.statuses.get(&task) else { continue };
         let Some(job) = &status.job else { continue };
 
-        let misses_sweep = needs_sweep(state, status, run, stage) && !is_sweeping(task);
+        let misses_sweep = needs_sweep(status, run, stage) && !is_sweeping(task);
         if misses_sweep || escapes_retention(job, run, stage) {
             findings.push(format!("call {} is stuck in the stage {stage:?}", run.id));
         }
@@ -921,18 +986,13 @@ fn jobs_leave_no_work_undone(state: &Checker, findings: &mut Vec<String>) {
 }
 
 /// Whether a `Sweep` has work to do for a call. `status` is the status of the call's job.
-fn needs_sweep(state: &Checker, status: &TaskStatus, run: &Run, stage: CallStage) -> bool {
+fn needs_sweep(status: &TaskStatus, run: &Run, stage: CallStage) -> bool {
     if status.state == TaskState::Terminated {
         return run.state.is_pending();
     }
 
-    let is_paused = status.pause.is_some();
-    if stage == CallStage::Admitted {
-        return is_paused || run.generation != status.generation;
-    }
-
-    let lane = run.lane().and_then(|id| state.lanes.get(&(run.id.task, id)));
-    !is_paused && lane.is_some_and(|lane| lane.admitted < ADMITTED_CALLS_MAX)
+    let is_outdated = status.pause.is_some() || run.generation != status.generation;
+    stage == CallStage::Admitted && is_outdated
 }
 
 /// Whether a call has ended before the time that its job records as the oldest in the call's stage,
@@ -1016,7 +1076,15 @@ impl Checker {
             Some(Kind::CalendarCount | Kind::TaskCount) => {
                 write.apply(&mut self.usage, (table, key.to_vec()))?
             }
-            Some(Kind::Lane) => write.apply(&mut self.lanes, keys::Lane::parts(key)?)?,
+            Some(Kind::Lane) => {
+                let (task, group_key, id) = keys::Lane::parts(key)?;
+                write.apply(&mut self.lanes, (task, group_key.to_owned(), id))?
+            }
+            Some(Kind::Rotation) => write.apply(&mut self.rotations, key.to_vec())?,
+            Some(Kind::GroupKeySettings) => {
+                let (task, group_key) = keys::GroupKey::parts(key)?;
+                write.apply(&mut self.group_keys, (task, group_key.to_owned()))?
+            }
             Some(Kind::FailureCause) => {
                 write.apply(&mut self.causes, keys::FailureCause::parts(key)?)?
             }

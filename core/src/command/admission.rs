@@ -25,6 +25,7 @@ impl Command {
             Submit { spec, .. } | Update { spec, .. } if spec.action.is_job => {
                 Admission::Deployment
             }
+            UpdateGroupKey { change, .. } if change.stores_setting() => Admission::Deployment,
 
             Submit { .. }
             | Update { .. }
@@ -71,6 +72,7 @@ impl Command {
             | DeleteCall { .. }
             | CancelAll { .. }
             | Pause { .. }
+            | UpdateGroupKey { .. }
             | ClearSpool { .. }
             | Retain { .. }
             | DeleteHistory { .. }

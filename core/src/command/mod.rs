@@ -40,6 +40,7 @@ use crate::error::Rejection;
 use crate::history::ledger::MissedRange;
 use crate::history::lineage::{Lineage, Witness};
 use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
+use crate::jobs::group_keys::GroupKeyChange;
 use crate::jobs::{CallFilter, NewCall, Release, ReleaseId, Sweep, SweepAction};
 use crate::run::steps::{Step, StepAction};
 use crate::run::{LostRunOutcome, RunResult};
@@ -693,6 +694,15 @@ pub enum Command {
         /// Call to delete.
         run: RunId,
     },
+    /// Pauses or resumes one group key of a job, or changes its weight or its limits.
+    UpdateGroupKey {
+        /// The job.
+        task: TaskRef,
+        /// The group key.
+        group_key: String,
+        /// What changes.
+        change: GroupKeyChange,
+    },
 }
 
 impl From<AccessChange> for Command {
@@ -712,6 +722,7 @@ impl Command {
             Command::Retry { .. } => ApiMethod::Retry,
             Command::Cancel { .. } | Command::CancelPending { .. } => ApiMethod::Cancel,
             Command::DeleteCall { .. } => ApiMethod::DeleteCall,
+            Command::UpdateGroupKey { .. } => ApiMethod::UpdateGroupKey,
             Command::CancelAll { .. } => ApiMethod::CancelAll,
             Command::Pause { .. } => ApiMethod::Pause,
             Command::Resume { .. } => ApiMethod::Resume,
@@ -802,6 +813,7 @@ impl Command {
             | Command::Backfill { task, .. }
             | Command::Publish { task, .. }
             | Command::ChangeCalls { task, .. }
+            | Command::UpdateGroupKey { task, .. }
             | Command::AnswerCall { task, .. }
             | Command::DeleteHistory { task, .. } => Some(task),
             _ => None,

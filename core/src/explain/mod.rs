@@ -24,6 +24,7 @@ use crate::history::ledger::{
 };
 use crate::ids::{RunId, SessionId, TaskId};
 use crate::jobs::calls::{ALL_POSITIONS, FailureCause, Order, scan_calls};
+use crate::jobs::group_keys::GroupKeyLimits;
 use crate::jobs::{CallStage, SweepAction};
 use crate::plan::{WorkerRequirements, next_after_pause, next_run};
 use crate::run::WaitReason::{
@@ -559,9 +560,35 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     if run.state == RunState::Pending(Backlog)
         && let Some((_, status)) = &job
     {
+        explain_group_key(view, &run, status, &mut lines)?;
         explain_job(view, id.task, status, &mut lines)?;
     }
     Ok(Some(lines))
+}
+
+/// Appends sentences about the pause and the limits of a waiting call's group key.
+fn explain_group_key(
+    view: &impl View,
+    run: &Run,
+    status: &TaskStatus,
+    lines: &mut Vec<String>,
+) -> Result<(), StorageFault> {
+    let group_key = run.group_key();
+    let limits = GroupKeyLimits::read(view, run.id.task, status, group_key)?;
+    let mut add = |text: &str| lines.push(format!("Its group key {group_key:?} {text}."));
+
+    if limits.is_paused {
+        add("is paused");
+    }
+    if limits.is_ordered {
+        add("runs its calls in strict order, so it waits for each earlier call to end");
+    } else if let Some(concurrency) = limits.concurrency {
+        add(&format!("runs at most {concurrency} at once"));
+    }
+    if let Some(rate) = limits.rate {
+        add(&format!("starts at most {rate}"));
+    }
+    Ok(())
 }
 
 /// Appends sentences about a call and its job. `task` and `status` are the job's records.

@@ -203,6 +203,7 @@ impl Display for AuditObject {
             Problem(id) => write!(f, "problem {}/{id}", id.namespace),
             Queue { namespace, name } => write!(f, "queue {namespace}/{name}"),
             ExternalId { namespace, name } => write!(f, "the calls with the id {namespace}/{name}"),
+            GroupKey { task, name } => write!(f, "group key {name} of {task}"),
             Settings => write!(f, "settings"),
             Spool => write!(f, "spool"),
             Scheduler => write!(f, "scheduler"),

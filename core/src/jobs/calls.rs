@@ -12,15 +12,18 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CallFilter, CallPosition, CallStage, Joins, Lane, NewCall, ReleaseId};
+use super::lanes::LaneColumn;
+use super::{CallFilter, CallPosition, CallStage, JobMinute, Joins, NewCall, ReleaseId};
 use crate::error::{Rejection, StorageFault, reject_if};
+use crate::history::minute::start_of_minute;
 use crate::ids::{RunId, TaskId};
 use crate::limits::{CALL_HEADER_BYTES_MAX, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX};
 use crate::run::WaitReason::{Backlog, Blocked, Delayed, Ready};
 use crate::run::queue::is_application_queue;
+use crate::run::rate::Rate;
 use crate::run::reason::{Cause, RaisedError, RequeueReason, RunReason};
 use crate::run::{Run, RunState};
-use crate::tables::{Key, KeyRange, Table, View, keys, read_record};
+use crate::tables::{Key, Table, View, keys, read_record};
 use crate::task::TaskStatus;
 use crate::task::validate::{validate_duration, validate_name};
 use crate::time::Timestamp;
@@ -203,14 +206,19 @@ impl NewCall {
     }
 }
 
-impl Lane {
-    /// Returns the range of the keys in [`Table::Backlog`] that belong to this lane, which has the
-    /// given job and id.
-    pub fn backlog_range(&self, task: TaskId, id: u64) -> KeyRange {
-        let (front_due, front_number) = self.front;
-        let from = Key::Backlog(task, id, front_due, front_number).encode();
-        let (_, to) = keys::Backlog::with(task).with(id).all();
-        (from, to)
+impl JobMinute {
+    /// Reads the totals of a job for the minute that contains `at`, if anything has happened in it.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn read(
+        view: &impl View,
+        task: TaskId,
+        at: Timestamp,
+    ) -> Result<Option<Self>, StorageFault> {
+        // The records form a ring, so the slot may still hold a minute of an earlier day.
+        let minute: Option<Self> = read_record(view, &Key::JobMinute(task, Self::slot(at)))?;
+        Ok(minute.filter(|minute| minute.begins == start_of_minute(at)))
     }
 }
 
@@ -219,6 +227,7 @@ impl CallFilter {
     pub fn matches(&self, run: &Run) -> bool {
         run.call_stage().is_some_and(|stage| self.stages.contains(&stage))
             && self.key.as_deref().is_none_or(|key| run.call_key() == Some(key))
+            && self.group_key.as_deref().is_none_or(|key| run.group_key() == key)
             && self.cause.is_none_or(|cause| run.failure_cause() == Some(cause))
             && self.error.as_deref().is_none_or(|text| run.reason.matches_error(text))
     }
@@ -280,14 +289,44 @@ impl Run {
         is_failed.then_some(cause)
     }
 
-    /// Returns the lane that counts this call. Returns `None` unless the call is in the backlog, or
-    /// is admitted and has no worker yet.
-    pub(crate) fn lane(&self) -> Option<u64> {
-        let call = self.call.as_ref()?;
-        match self.state {
-            RunState::Pending(Backlog | Ready | Blocked) => Some(call.lane()),
-            _ => None,
-        }
+    /// Returns the group key of a call. It is empty if the call has none.
+    pub fn group_key(&self) -> &str {
+        let group_key = self.call.as_ref().and_then(|call| call.options.group_key.as_deref());
+        group_key.unwrap_or_default()
+    }
+
+    /// Returns the column in which its lane counts a call, or `None` if the call needs no more work
+    /// or attention.
+    pub(crate) fn lane_column(&self) -> Option<LaneColumn> {
+        Some(match self.call_stage()? {
+            // An attempt that its worker has refused counts too, or later calls would pass this one.
+            CallStage::Scheduled if self.attempts_count > 0 => LaneColumn::Interrupted,
+            CallStage::Scheduled if self.awaits_room() => LaneColumn::Interrupted,
+            CallStage::Scheduled => LaneColumn::Scheduled,
+            CallStage::Backlog if self.state == RunState::Pending(Backlog) => LaneColumn::Backlog,
+            CallStage::Backlog => LaneColumn::Successor,
+            CallStage::Admitted => LaneColumn::Admitted,
+            CallStage::Running => LaneColumn::Running,
+            CallStage::Failed => LaneColumn::Failed,
+            CallStage::Finished | CallStage::Discarded => return None,
+        })
+    }
+
+    /// Returns the [turn](super::lanes) of an admitted call. It is 0 for other kinds of runs.
+    pub(crate) fn turn(&self) -> u64 {
+        self.call.as_ref().map_or(0, |call| call.admission.turn)
+    }
+
+    /// Returns the turn that a call in the backlog has taken over from the call that it replaces.
+    pub(crate) fn kept_turn(&self) -> Option<u64> {
+        let is_new = self.attempts_count == 0 && self.tries.before_retry.is_none();
+        let turn = self.turn();
+        if is_new && turn > 0 { Some(turn) } else { None }
+    }
+
+    /// Returns the rate limit of a call's group key.
+    pub(crate) fn group_key_rate(&self) -> Option<Rate> {
+        self.call.as_ref()?.admission.rate
     }
 
     /// Returns the time at which a call fails because it has not started. A call that an operator
@@ -321,11 +360,6 @@ impl Run {
 
         self.policy.priority = call.options.priority.unwrap_or(self.policy.priority);
         self.queue = call.options.queue.clone().or(self.queue.take());
-        if let Some(group) = &mut self.policy.group
-            && let Some(key) = &call.options.group_key
-        {
-            group.name = format!("{}/{key}", group.name);
-        }
 
         // Keep the call away from the releases that have already refused its arguments. If all have
         // refused them, keep all releases, so that the call uses up its tries and fails visibly
@@ -389,6 +423,21 @@ pub fn scan_calls(
     order: Order,
     limit: usize,
 ) -> Result<Vec<CallPosition>, StorageFault> {
+    scan_calls_of_group_key(view, (task, None), stages, range, order, limit)
+}
+
+/// Like [`scan_calls`], but only for the calls with a group key, if one is given.
+///
+/// # Errors
+/// Fails if the tables cannot be read.
+pub fn scan_calls_of_group_key(
+    view: &impl View,
+    (task, group_key): (TaskId, Option<&str>),
+    stages: &[CallStage],
+    range: Range<CallPosition>,
+    order: Order,
+    limit: usize,
+) -> Result<Vec<CallPosition>, StorageFault> {
     if range.is_empty() {
         return Ok(Vec::new());
     }
@@ -397,13 +446,13 @@ pub fn scan_calls(
     let mut positions = Vec::new();
     for stage in CallStage::ALL.into_iter().filter(|stage| stages.contains(stage)) {
         let [from, to] = [range.start, range.end]
-            .map(|(at, number)| Key::JobCall(task, stage, at, number).encode());
+            .map(|(at, number)| Key::JobCall(task, group_key, stage, at, number).encode());
         let page = match order {
             Order::OldestFirst => view.scan(Table::Calls, &from, &to, limit)?,
             Order::NewestFirst => view.scan_back(Table::Calls, &from, &to, limit)?,
         };
         for (key, _) in page {
-            let (_, _, at, number) = keys::JobCall::parts(&key)?;
+            let (.., at, number) = keys::JobCall::parts(&key)?;
             positions.push((at, number));
         }
     }

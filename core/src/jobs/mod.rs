@@ -9,7 +9,7 @@
 //!
 //! The backlog is divided into *lanes*, and each lane admits calls on its own. Calls are in
 //! different lanes if one may be able to start while the other cannot, for example because they
-//! have different priorities or count against the limits of different customers.
+//! have different priorities or [group keys](group_keys). The [`lanes`] of a job take turns.
 //!
 //! A job counts and indexes its calls by *stage* ([`CallStage`]). A call that is due at once skips
 //! `Scheduled`, and one that waits for its next try returns to that stage:
@@ -26,13 +26,18 @@
 //! change of the job reaches the admitted calls in the same way ([`Refresh`]).
 
 pub mod calls;
+pub mod group_keys;
+pub mod histogram;
+pub mod lanes;
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use self::histogram::Histogram;
 use crate::error::Rejection;
 use crate::hash::identity_hash;
+use crate::run::rate::Rate;
 use crate::time::Timestamp;
 
 /// Label of a worker or job with the name of its application.
@@ -97,6 +102,8 @@ pub struct JobStatus {
     /// The latest releases in the order in which they first published the job, including those
     /// that have gone. So a release that returns after a rollback keeps its age.
     pub known_releases: Vec<ReleaseId>,
+    /// Number of group keys that have [settings](group_keys::GroupKeySettings).
+    pub configured_group_keys: u32,
 }
 
 impl JobStatus {
@@ -187,8 +194,7 @@ pub struct CallOptions {
     pub tries: Option<u32>,
     /// The call fails if it has not started by this time.
     pub expires: Option<Timestamp>,
-    /// The job's rate and concurrency limits count separately for each group key, such as the id of
-    /// a customer.
+    /// Whose work the call is, such as the id of a customer. See [`group_keys`].
     pub group_key: Option<String>,
     /// Of the job's calls with the same key, at most one runs and one waits.
     pub key: Option<String>,
@@ -206,6 +212,20 @@ impl CallOptions {
     /// Returns the size of the headers' names and values.
     pub(crate) fn header_bytes(&self) -> usize {
         self.headers.iter().map(|(name, value)| name.len() + value.len()).sum()
+    }
+
+    /// Returns the lane of a call with these options, whose arguments do not fit these releases.
+    pub(crate) fn lane(&self, unfit: &[ReleaseId]) -> u64 {
+        let Self { priority, queue, .. } = self;
+        if priority.is_none() && queue.is_none() && unfit.is_empty() {
+            return 0;
+        }
+
+        // Hash the values that distinguish lanes. A zero byte ends the name.
+        let mut bytes = vec![u8::from(priority.is_some()), priority.unwrap_or(0).cast_unsigned()];
+        bytes.extend(queue.as_deref().unwrap_or_default().bytes().chain([0]));
+        bytes.extend(unfit.iter().flat_map(|release| release.0.to_be_bytes()));
+        identity_hash(&bytes)
     }
 }
 
@@ -274,6 +294,19 @@ pub struct CallDetails {
     /// Set if retention has spared the call although it had expired. The call's age then counts
     /// from this time.
     pub spared_at: Option<Timestamp>,
+    /// What the call has got at its last admission.
+    pub admission: CallAdmission,
+}
+
+/// What a call gets from its lane and its group key when it is admitted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CallAdmission {
+    /// Its [turn](lanes), or 0 if it has none.
+    pub turn: u64,
+    /// Whether its group key limits the number of calls at once.
+    pub has_concurrency_limit: bool,
+    /// The rate limit of its group key.
+    pub rate: Option<Rate>,
 }
 
 impl CallDetails {
@@ -293,35 +326,10 @@ impl CallDetails {
         self.large_result_bytes > 0
     }
 
-    /// Returns the id of the call's lane in the backlog. Most calls are in lane 0.
+    /// Returns the id of the call's lane among those of its group key. Most calls are in lane 0.
     pub fn lane(&self) -> u64 {
-        let CallOptions { priority, queue, group_key, .. } = &self.options;
-        let has_lane_option = priority.is_some() || queue.is_some() || group_key.is_some();
-        if !has_lane_option && self.unfit.is_empty() {
-            return 0;
-        }
-
-        // Hash the values that distinguish lanes. A zero byte ends each name.
-        let mut bytes = vec![u8::from(priority.is_some()), priority.unwrap_or(0).cast_unsigned()];
-        for name in [queue, group_key] {
-            let name = name.as_deref().unwrap_or_default();
-            bytes.extend(name.bytes().chain([0]));
-        }
-        bytes.extend(self.unfit.iter().flat_map(|release| release.0.to_be_bytes()));
-        identity_hash(&bytes)
+        self.options.lane(&self.unfit)
     }
-}
-
-/// Counts the calls of one lane. The record is stored only while the lane has calls.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Lane {
-    /// Calls in the backlog.
-    pub backlog: u64,
-    /// Admitted calls that have no worker yet.
-    pub admitted: u64,
-    /// Due time and run number before which the lane has no call in the backlog. Reads begin here,
-    /// so that they need not step over the deleted entries of all earlier calls.
-    pub front: (Timestamp, u64),
 }
 
 /// Selects calls of a job. A call must meet all conditions that are set.
@@ -336,6 +344,8 @@ pub struct CallFilter {
     pub error: Option<String>,
     /// The call has failed with the [`calls::FailureCause`] that has this id.
     pub cause: Option<u32>,
+    /// The call has this group key.
+    pub group_key: Option<String>,
 }
 
 /// What a sweep does to each call that it selects.
@@ -380,19 +390,24 @@ pub struct Sweep {
 ///
 /// A job has this record while the leader must propose the command `Sweep` for it. That command
 /// continues both a refresh and the job's [`Sweep`]s.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Refresh {
     /// Admitted and prefetched calls with this or a higher run number may still have the old
     /// policies.
     Calls(u64),
-    /// Lanes with this or a higher id may have calls to admit.
-    Lanes(u64),
+    /// The lanes from this group key and id on may have calls to admit.
+    Lanes(String, u64),
     /// All calls are up to date, but the job has an incomplete [`Sweep`].
     Done,
 }
 
+impl Refresh {
+    /// The step that begins with the first lane.
+    pub(crate) const ALL_LANES: Self = Self::Lanes(String::new(), 0);
+}
+
 /// What happened to the calls of a job in one minute.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct JobMinute {
     /// Start of the minute.
     pub begins: Timestamp,
@@ -404,6 +419,10 @@ pub struct JobMinute {
     pub failed: u64,
     /// Total duration of the last attempts of the finished calls.
     pub ran_ms: u64,
+    /// Times from the due time to the first assignment, of the calls that have started.
+    pub waits: Histogram,
+    /// Durations of the last attempts of the finished calls.
+    pub durations: Histogram,
 }
 
 impl JobMinute {

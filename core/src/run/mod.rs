@@ -14,7 +14,7 @@ pub mod reason;
 mod state;
 pub mod steps;
 
-use WaitReason::{Blocked, Delayed};
+use WaitReason::{Backlog, Blocked, Delayed};
 use serde::{Deserialize, Serialize};
 pub use state::{LostRunOutcome, RunOutcome, RunState, WaitReason};
 
@@ -453,8 +453,8 @@ pub struct Run {
     /// Whether this backfill run must queue behind the task's other runs again when its delay ends.
     /// Backfill runs take turns, and a run loses its turn if it was LOST before the delay.
     pub has_lost_turn: bool,
-    /// Time at which the group's rate limit allows the next start. It is set on the group's first
-    /// blocked run, and is ignored once the run is no longer blocked.
+    /// Time at which a rate limit allows the next start. It is set on the first blocked run of a
+    /// group, or on the first call in the backlog of a group key. In other states it is ignored.
     pub rate_timer: Option<Timestamp>,
     /// Time from which the run's newest delay was counted. `None` if the delay ends at a time that
     /// a caller has named.
@@ -673,7 +673,8 @@ impl Run {
     /// `now`. Always true for a run that waits for a rate limit timer, because that timer may also
     /// date from before the clock reset.
     pub fn has_timer_from_before_clock_reset(&self, now: Timestamp) -> bool {
-        let has_rate_timer = self.state == RunState::Pending(Blocked) && self.rate_timer.is_some();
+        let awaits_rate = matches!(self.state, RunState::Pending(Blocked | Backlog));
+        let has_rate_timer = awaits_rate && self.rate_timer.is_some();
         has_rate_timer || self.with_timers_restarted(now).is_some()
     }
 
@@ -725,12 +726,13 @@ impl Run {
     ///
     /// Some runs are never prefetched. A run in a group would block the group while it waits, an
     /// at-most-once run could become LOST without having started, and a run with an expiry time
-    /// could start too late.
+    /// could start too late. The calls of a group key with a rate could start too close together.
     pub fn may_be_prefetched(&self, task: &TaskStatus) -> bool {
         use AttemptEnd::{Cancelled, Failure, Refused, Snoozed, Suspended};
 
         let is_at_most_once = task.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
-        let is_plain = self.policy.group.is_none() && self.child.is_none();
+        let has_limit = self.policy.group.is_some() || self.group_key_rate().is_some();
+        let is_plain = !has_limit && self.child.is_none();
         let has_expiry = task.bounds.expires.or(self.call_expiry()).is_some();
         if is_at_most_once || !is_plain || has_expiry {
             return false;
@@ -745,9 +747,12 @@ impl Run {
     /// Whether the run is a call that was prefetched before its job was paused or changed. Its
     /// worker must give it back unless it has started.
     pub fn must_be_recalled(&self, task: &TaskStatus) -> bool {
-        let is_prefetched =
-            self.attempts.last().is_some_and(|last| last.is_prefetched && last.ended.is_none());
-        self.call.is_some() && is_prefetched && self.generation != task.generation
+        self.call.is_some() && self.is_prefetched() && self.generation != task.generation
+    }
+
+    /// Whether the run's current attempt was prefetched.
+    pub(crate) fn is_prefetched(&self) -> bool {
+        self.attempts.last().is_some_and(|last| last.is_prefetched && last.ended.is_none())
     }
 
     /// Returns the time at which the newest attempt was assigned.

@@ -105,10 +105,11 @@ impl Run {
         }
     }
 
-    /// Whether the run belongs to a group that limits the number of concurrent runs.
+    /// Whether the run's group or group key limits the number of concurrent runs.
     pub(crate) fn has_concurrency_limit(&self) -> bool {
         let group = self.policy.group.as_ref();
         group.is_some_and(|group| group.limit != ConcurrencyGroup::UNLIMITED)
+            || self.call.as_ref().is_some_and(|call| call.admission.has_concurrency_limit)
     }
 
     /// Whether the run's attempts must never overlap. If so, a worker that loses contact with the

@@ -116,7 +116,7 @@ pub enum Kind {
     StartLog = 54,
     /// [`crate::run::queue::QueueCounts`].
     QueueCounts = 56,
-    /// [`crate::jobs::Lane`].
+    /// [`crate::jobs::lanes::Lane`].
     Lane = 57,
     /// [`crate::jobs::Refresh`].
     Refresh = 58,
@@ -148,6 +148,10 @@ pub enum Kind {
     Lineage = 80,
     /// [`crate::history::lineage::LostHistory`].
     LostHistory = 81,
+    /// [`crate::jobs::lanes::Rotation`].
+    Rotation = 82,
+    /// [`crate::jobs::group_keys::GroupKeySettings`].
+    GroupKeySettings = 83,
 }
 
 /// Decoding error.
@@ -195,7 +199,7 @@ impl Kind {
 }
 
 /// Format version of the records that nodes store.
-pub const VERSION: u8 = 17;
+pub const VERSION: u8 = 18;
 
 /// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still
 /// read their journals after the nodes' format changes.

@@ -35,7 +35,9 @@ pub use local::HOST_LABEL;
 pub use notify::{NotifyRule, NotifyTarget, check_address, signing_secrets};
 pub use params::{ParamSpec, ParamSpecs, with_param_defaults};
 pub use placement::{ConcurrencyGroup, Placement};
-pub use policy::{POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, RunPolicy};
+pub use policy::{
+    GroupKeyPolicy, POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, RunPolicy,
+};
 pub(crate) use recent::FLAPPING_GAP_MS_MAX;
 pub use recent::{OccurrenceOutcome, OutcomeHistory, RecentActivity};
 use serde::{Deserialize, Serialize};

@@ -68,8 +68,24 @@ pub struct Policy {
     pub approvers: Vec<String>,
     /// Whether the caller that has started a run must not answer its waits.
     pub no_self_approval: bool,
+    /// Maximum number of a job's runs at once. It lowers the limit of the group in `run`, so it
+    /// also counts the runs of other tasks in that group.
+    pub concurrency: Option<u32>,
+    /// The limits for each group key of a job.
+    pub group_keys: GroupKeyPolicy,
     /// Policies that are copied into each run.
     pub run: RunPolicy,
+}
+
+/// The limits that each [group key](crate::jobs::group_keys) of a job has to itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct GroupKeyPolicy {
+    /// Maximum number of calls at once.
+    pub concurrency: Option<u32>,
+    /// Rate limit for starting calls.
+    pub rate: Option<Rate>,
+    /// Whether calls run one after the other, in the order of their due times, also across retries.
+    pub is_ordered: bool,
 }
 
 /// Policies that are copied from the task into each run, so that the run's index entries can be
@@ -112,6 +128,8 @@ impl Default for Policy {
             needs_all: false,
             approvers: Vec::new(),
             no_self_approval: false,
+            concurrency: None,
+            group_keys: GroupKeyPolicy::default(),
             run: RunPolicy::default(),
         }
     }
@@ -293,6 +311,35 @@ pub static POLICIES: &[PolicyField] = &[
                5/10s",
         example: "10/s",
         value_in: |policy| PolicyValue::Rate(&mut policy.run.rate),
+    },
+    PolicyField {
+        name: "concurrency",
+        value: "N",
+        help: "For a job: at most N of its calls at once, whatever their group keys",
+        example: "4",
+        value_in: |policy| PolicyValue::Runs(&mut policy.concurrency),
+    },
+    PolicyField {
+        name: "group_key_concurrency",
+        value: "N",
+        help: "For a job: at most N calls of each group key at once",
+        example: "2",
+        value_in: |policy| PolicyValue::Runs(&mut policy.group_keys.concurrency),
+    },
+    PolicyField {
+        name: "group_key_rate",
+        value: "N/D",
+        help: "For a job: at most N starts of each group key in every window of this length",
+        example: "5/m",
+        value_in: |policy| PolicyValue::Rate(&mut policy.group_keys.rate),
+    },
+    PolicyField {
+        name: "group_key_ordered",
+        value: "",
+        help: "For a job: the calls of each group key run one at a time, and none passes a call \
+               that waits for its next try",
+        example: "true",
+        value_in: |policy| PolicyValue::Flag(&mut policy.group_keys.is_ordered),
     },
     PolicyField {
         name: "require",
@@ -592,7 +639,7 @@ impl TaskSpec {
     /// `defaults`, with these exceptions:
     ///
     /// - `delivery` follows from the number of tries and from the action.
-    /// - A job with a `rate` but no `group` gets a group of its own.
+    /// - A job with a `rate` or a `concurrency` but no `group` gets a group of its own.
     /// - `overlap` is `queue-all` for a task that follows each run of other tasks. With
     ///   `each_worker`, any other default that would queue becomes `skip`.
     ///
@@ -605,14 +652,15 @@ impl TaskSpec {
         policy.delivery = Some(self.resolve_delivery(&policy)?);
         self.check_prerequisites(&policy)?;
 
-        // A job has its rate to itself unless it names a group.
-        let has_rate_without_group = policy.run.rate.is_some() && policy.run.group.is_none();
+        // A job has its limits to itself unless it names a group.
+        let has_limit = policy.run.rate.is_some() || policy.concurrency.is_some();
         if self.action.is_job
-            && has_rate_without_group
+            && has_limit
             && let Some(name) = &self.name
         {
-            let group = ConcurrencyGroup { name: name.clone(), limit: ConcurrencyGroup::UNLIMITED };
-            policy.run.group = Some(group);
+            let own = ConcurrencyGroup { name: name.clone(), limit: ConcurrencyGroup::UNLIMITED };
+            let group = policy.run.group.get_or_insert(own);
+            group.limit = group.limit.min(policy.concurrency.unwrap_or(u32::MAX));
         }
         check_group_and_rate(&policy.run)?;
 
@@ -657,6 +705,22 @@ impl TaskSpec {
             if self.sets_policy(name) && !policy.run.each_worker {
                 return Err(invalid_policy(name, "needs `policy.each_worker`"));
             }
+        }
+
+        for name in ["concurrency", "group_key_concurrency", "group_key_rate", "group_key_ordered"]
+        {
+            if self.sets_policy(name) && !self.action.is_job {
+                let message =
+                    "is only for the jobs of applications; other tasks have `policy.group`";
+                return Err(invalid_policy(name, message));
+            }
+        }
+
+        let GroupKeyPolicy { concurrency, is_ordered, .. } = policy.group_keys;
+        if is_ordered && concurrency.is_some_and(|limit| limit > 1) {
+            let message =
+                "is more than 1 with `policy.group_key_ordered`, which runs one at a time";
+            return Err(invalid_policy("group_key_concurrency", message));
         }
         Ok(())
     }

@@ -34,6 +34,8 @@ pub(super) enum PolicyValue<'a> {
     Flag(&'a mut bool),
     /// A number of workers.
     Workers(&'a mut Option<u32>),
+    /// A number of runs at once.
+    Runs(&'a mut Option<u32>),
     /// A priority.
     Priority(&'a mut i8),
     /// A factor, stored in hundredths.
@@ -68,6 +70,7 @@ impl PolicyValue<'_> {
             PolicyValue::Flag(_) => PolicyValueKind::Flag,
             PolicyValue::Number(..)
             | PolicyValue::Workers(_)
+            | PolicyValue::Runs(_)
             | PolicyValue::Priority(_)
             | PolicyValue::Factor(_) => PolicyValueKind::Number,
             PolicyValue::Overlap(_) => PolicyValueKind::Word(keywords_with_help::<OverlapPolicy>()),
@@ -92,7 +95,9 @@ impl PolicyValue<'_> {
             PolicyValue::Number(number, _) => vec![number.to_string()],
             PolicyValue::Flag(true) => vec!["true".to_owned()],
             PolicyValue::Flag(false) => Vec::new(),
-            PolicyValue::Workers(count) => count.iter().map(u32::to_string).collect(),
+            PolicyValue::Workers(count) | PolicyValue::Runs(count) => {
+                count.iter().map(u32::to_string).collect()
+            }
             PolicyValue::Priority(priority) => vec![priority.to_string()],
             PolicyValue::Factor(percent) => vec![(f64::from(*percent) / 100.0).to_string()],
             PolicyValue::Missed(MissedRunPolicy::Skip) => vec!["skip".to_owned()],
@@ -129,6 +134,9 @@ impl PolicyValue<'_> {
             PolicyValue::Workers(count) => {
                 let range = 1..=CHILDREN_MAX as u32;
                 *count = Some(parse_in_range(text, &range)?);
+            }
+            PolicyValue::Runs(count) => {
+                *count = Some(parse_in_range(text, &(1..=GROUP_LIMIT_MAX))?)
             }
             PolicyValue::Priority(priority) => *priority = parse_in_range(text, &PRIORITIES)?,
             PolicyValue::Factor(percent) => *percent = parse_factor_as_percent(text)?,

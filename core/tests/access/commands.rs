@@ -79,6 +79,9 @@ pub(super) fn command(method: ApiMethod, namespace: &str, id: u64) -> Option<Com
             action: SweepAction::Cancel,
             filter: CallFilter::default(),
         },
+        ApiMethod::UpdateGroupKey => {
+            Command::UpdateGroupKey { task, group_key: name, change: Default::default() }
+        }
         ApiMethod::DeleteCall => Command::DeleteCall { run },
         ApiMethod::CancelById => {
             Command::CancelById { namespace, external_id: name, spares_started: false }
@@ -184,6 +187,7 @@ pub(super) fn command(method: ApiMethod, namespace: &str, id: u64) -> Option<Com
         | ApiMethod::GetCalendar
         | ApiMethod::ListCalendars
         | ApiMethod::ListQueues
+        | ApiMethod::ListGroupKeys
         | ApiMethod::ListRevisions
         | ApiMethod::ListOutcomes
         | ApiMethod::ListChannels

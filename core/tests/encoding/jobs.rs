@@ -4,11 +4,14 @@ use sched_core::Command;
 use sched_core::access::account::Account;
 use sched_core::ids::TaskRef;
 use sched_core::jobs::calls::FailureCause;
+use sched_core::jobs::group_keys::{GroupKeyChange, GroupKeySettings};
+use sched_core::jobs::lanes::{Lane, LaneColumn, LaneCounts, Rotation};
 use sched_core::jobs::{
-    CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Joins, Lane, NewCall,
-    Refresh, Release, ReleaseId, Sweep, SweepAction,
+    CallAdmission, CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Joins,
+    NewCall, Refresh, Release, ReleaseId, Sweep, SweepAction,
 };
 use sched_core::run::answers::{Answer, AnswerId, ExpectedAnswer, HeldAnswer, Mailbox};
+use sched_core::run::rate::Rate;
 use sched_core::run::reason::{Cause, RaisedError, RunReason};
 use sched_core::run::steps::{
     Gather, NewSubtask, RoomWait, RunSteps, Step, StepAction, StepKind, StepState, Subtask,
@@ -31,6 +34,7 @@ fn filter() -> CallFilter {
         key: Some("k".into()),
         error: Some("e".into()),
         cause: Some(3),
+        group_key: Some("g".into()),
     }
 }
 
@@ -49,7 +53,14 @@ pub(super) fn status() -> JobStatus {
     let counts = [1, 2, 3, 4, 5, 6, 7];
     let oldest = [Some(t(1)), None, Some(t(2))];
     let known_releases = vec![ReleaseId(4)];
-    JobStatus { releases: vec![release()], counts, oldest, sweeps: vec![sweep], known_releases }
+    JobStatus {
+        releases: vec![release()],
+        counts,
+        oldest,
+        sweeps: vec![sweep],
+        known_releases,
+        configured_group_keys: 8,
+    }
 }
 
 pub(super) fn call() -> CallDetails {
@@ -73,10 +84,11 @@ pub(super) fn call() -> CallDetails {
         unfit: vec![RELEASE],
         cause: Some(5),
         spared_at: Some(t(6)),
+        admission: CallAdmission { turn: 7, has_concurrency_limit: true, rate: Rate::parse("8/s") },
     }
 }
 
-pub(super) fn commands() -> [Command; 11] {
+pub(super) fn commands() -> [Command; 12] {
     let CallDetails { options, arguments, .. } = call();
     let task = TaskRef::Id(RUN.task);
     let calls = vec![NewCall {
@@ -111,6 +123,16 @@ pub(super) fn commands() -> [Command; 11] {
         Command::DeleteEarly { runs: vec![RUN], tasks: vec![RUN.task] },
         Command::CancelPending { run: RUN },
         Command::DeleteCall { run: RUN },
+        Command::UpdateGroupKey {
+            task: TaskRef::Id(RUN.task),
+            group_key: "g".into(),
+            change: GroupKeyChange {
+                weight: Some(Some(2)),
+                concurrency: Some(None),
+                rate: None,
+                is_paused: Some(true),
+            },
+        },
     ]
 }
 
@@ -218,20 +240,59 @@ fn encodings_of_steps_match_the_golden_files() {
 }
 
 #[test]
-fn encodings_of_job_records_match_the_golden_files() {
-    assert_golden(Kind::Lane, &Lane { backlog: 1, admitted: 2, front: (t(3), 4) });
+fn encodings_of_lanes_and_group_keys_match_the_golden_files() {
+    use LaneColumn::{Admitted, Backlog, Failed, Interrupted, Running, Scheduled, Successor};
+
+    let mut counts = LaneCounts::default();
+    let columns = [Scheduled, Interrupted, Successor, Backlog, Admitted, Running, Failed];
+    for (count, column) in (1..).zip(columns) {
+        counts[column] = count;
+    }
+    let lane = Lane {
+        priority: Some(1),
+        queue: Some("q".into()),
+        counts,
+        front: (t(3), 4),
+        last_turn: 5,
+        last_passing_turn: Some(7),
+        rotation: Some((6, "r".into())),
+    };
+    assert_golden(Kind::Lane, &lane);
+    assert_golden(Kind::Rotation, &Rotation { turn: 1, lanes: 2 });
+
     // The id of a lane is part of keys, so its hash belongs to the format too.
-    assert_golden(Kind::Refresh, &Refresh::Lanes(call().lane()));
+    assert_golden(Kind::Refresh, &Refresh::Lanes("g".into(), call().lane()));
+
+    let settings = GroupKeySettings {
+        weight: Some(1),
+        concurrency: Some(2),
+        rate: Rate::parse("3/s"),
+        paused_since: Some(t(4)),
+    };
+    assert_golden(Kind::GroupKeySettings, &settings);
+}
+
+#[test]
+fn encodings_of_job_records_match_the_golden_files() {
     let error = RaisedError::new("E", "p").expect("it has a type");
     let reason = RunReason::Failed(Cause::Raised { message: "m".into(), error });
     assert_golden(
         Kind::FailureCause,
         &FailureCause { id: 1, count: 2, newest: 3, reason, at: t(4) },
     );
-    assert_golden(
-        Kind::JobMinute,
-        &JobMinute { begins: t(60_000), arrived: 1, finished: 2, failed: 3, ran_ms: 4 },
-    );
+
+    let mut minute = JobMinute {
+        begins: t(60_000),
+        arrived: 1,
+        finished: 2,
+        failed: 3,
+        ran_ms: 4,
+        ..JobMinute::default()
+    };
+    minute.waits.record(5);
+    minute.durations.record(6000);
+    assert_golden(Kind::JobMinute, &minute);
+
     assert_golden(Kind::Published, &spec().policy);
     assert_golden(Kind::CallKey, &vec![7u64, 9]);
     assert_golden(Kind::ReplyBytes, &500u64);

@@ -12,6 +12,7 @@ use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::check::{Checker, check, check_accounts};
 use sched_core::command::AssignItem;
 use sched_core::ids::TaskRef;
+use sched_core::jobs::group_keys::GroupKeyChange;
 use sched_core::jobs::{
     APP_LABEL, CallFilter, CallOptions, CallStage, Joins, NAMESPACE_LABEL, NewCall, Release,
     ReleaseId, SweepAction, VERSION_LABEL,
@@ -32,12 +33,14 @@ use sched_core::{
     AttemptToken, Command, CommandWithOrigin, Entry, Reply, RunId, SessionId, TaskId, Timestamp,
 };
 
+use super::group_keys::random_change;
 use super::rng::Rng;
 use super::{default_resolved_policy, seeds};
 
 /// The versions of the application. Each has one worker, which is named after it.
 const VERSIONS: [&str; 2] = ["v1", "v2"];
 const QUEUES: [&str; 2] = ["q1", "q2"];
+const GROUP_KEYS: [&str; 2] = ["c0", "c1"];
 const STEP_NAMES: [&str; 6] = ["run", "fail", "sleep", "wait", "gather", "gather more"];
 const STEPS: u64 = 300;
 
@@ -102,6 +105,12 @@ impl World {
                 ("priority", "1"),
                 ("priority", "2"),
             ]),
+            rng.one_of([
+                ("group_key_concurrency", "1"),
+                ("group_key_concurrency", "50"),
+                ("group_key_rate", "2/s"),
+                ("group_key_ordered", "false"),
+            ]),
             ("time_limit", rng.one_of(["1m", "2m", "3m"])),
             ("retry_delay", "300ms"),
             ("keep_for", "2s"),
@@ -145,7 +154,7 @@ impl World {
                 queue: rng.one_in(6).then(|| QUEUES[1].into()),
                 tries: rng.one_in(6).then_some(2),
                 expires: rng.one_in(5).then(|| now.plus_millis(1500)),
-                group_key: rng.one_in(5).then(|| format!("c{}", rng.below(2))),
+                group_key: rng.one_in(2).then(|| rng.one_of(GROUP_KEYS).into()),
                 key,
                 external_id: rng.one_in(3).then(|| format!("x{}", rng.below(30))),
                 replaces,
@@ -261,9 +270,11 @@ impl World {
         let job = self.find_job(name)?;
         let task = TaskRef::Id(job);
         let key = self.rng.one_in(3).then(|| "k0".to_owned());
+        let group_key = self.rng.one_in(3).then(|| GROUP_KEYS[0].to_owned());
         let filter = |stages: &[CallStage]| CallFilter {
             stages: stages.to_vec(),
             key,
+            group_key,
             ..CallFilter::default()
         };
         // A large backlog exists only for a few steps, so pauses, updates and cancels are more
@@ -348,6 +359,11 @@ impl World {
                 let (session, opened_at_position) = self.sessions[version];
                 Command::SessionExpire { session, opened_at_position, silent_ms: 600_000 }
             }
+            34 | 35 => Command::UpdateGroupKey {
+                task,
+                group_key: self.rng.one_of(GROUP_KEYS).into(),
+                change: random_change(&mut self.rng),
+            },
             _ => self.open(version),
         })
     }
@@ -650,9 +666,6 @@ impl World {
         );
         let mut policy = status.policy.run;
         policy.priority = options.priority.unwrap_or(policy.priority);
-        if let Some((group, key)) = policy.group.as_mut().zip(options.group_key.as_ref()) {
-            group.name = format!("{}/{key}", group.name);
-        }
         assert_eq!(
             (&run.policy, &run.queue, attempt.time_limit_ms),
             (&policy, &options.queue.clone().or(status.queue), status.policy.time_limit_ms),
@@ -717,6 +730,13 @@ impl World {
                     .into_iter()
                     .chain(VERSIONS.map(|version| self.publish(job, version))),
             );
+        }
+        for job in self.jobs.clone() {
+            self.apply(GROUP_KEYS.map(|group_key| Command::UpdateGroupKey {
+                task: TaskRef::Id(job),
+                group_key: group_key.into(),
+                change: GroupKeyChange { is_paused: Some(false), ..GroupKeyChange::default() },
+            }));
         }
         if let Some(job) = self.find_job("a") {
             // This job may have the large batch, which would take too many rounds under a limit.

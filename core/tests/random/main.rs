@@ -14,6 +14,7 @@ mod access;
 mod calendars;
 mod calls;
 mod children;
+mod group_keys;
 mod rng;
 mod workers;
 

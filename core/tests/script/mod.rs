@@ -131,6 +131,8 @@ impl ScriptRunner {
                 "release" | "plan-release" | "new-releaser" | "needs" | "work" => {
                     self.run_needs_verb(&mut out, &line)
                 }
+                "group-keys" => jobs::show_group_keys(&self.tables, &mut out),
+                "serve" => self.serve_calls(&mut out, &line),
                 "come-and-go" => self.open_and_close_sessions(&line),
                 _ => {
                     workers.push((line.verb == "open").then(|| line.plain[0].to_owned()));

@@ -42,6 +42,10 @@ pub struct ListRuns {
     /// Only the calls to which their caller has given this id
     #[arg(long, value_name = "ID")]
     external_id: Option<String>,
+    /// Only the job's calls whose arguments contain this text, in any case; needs the right to
+    /// read arguments
+    #[arg(long, value_name = "TEXT")]
+    args_text: Option<String>,
     #[command(flatten)]
     #[serde(flatten)]
     calls: CallFilter,
@@ -59,13 +63,16 @@ pub struct CallFilter {
     /// Only the job's failed calls with this cause, by its id
     #[arg(long, value_name = "ID")]
     cause: Option<String>,
+    /// Only the job's calls with this group key, such as one customer's
+    #[arg(long, value_name = "K")]
+    group_key: Option<String>,
 }
 
 impl CallFilter {
     /// Builds the protobuf filter, or returns `None` if no condition is set.
     pub fn to_message(&self) -> Option<v1::CallFilter> {
-        let Self { key, error, cause } = self.clone();
-        let filter = v1::CallFilter { key, error, cause };
+        let Self { key, error, cause, group_key } = self.clone();
+        let filter = v1::CallFilter { key, error, cause, group_key };
         if filter == v1::CallFilter::default() { None } else { Some(filter) }
     }
 }
@@ -112,6 +119,7 @@ impl ListRuns {
             calls: self.calls.to_message(),
             request_id: self.request_id.clone(),
             external_id: self.external_id.clone(),
+            args_text: self.args_text.clone(),
             ..Default::default()
         })
     }

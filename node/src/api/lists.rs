@@ -19,16 +19,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sched_core::access::Access;
+use sched_core::access::denied_error;
 use sched_core::api_method::ApiMethod;
 use sched_core::command::Reply;
 use sched_core::ids::{RequestKey, RunId, TaskId};
 use sched_core::jobs::calls::{
-    ALL_POSITIONS, Order, calls_with_external_id, calls_with_key, scan_calls,
+    ALL_POSITIONS, Order, calls_with_external_id, calls_with_key, scan_calls_of_group_key,
 };
 use sched_core::jobs::{CallFilter, CallPosition, CallStage};
 use sched_core::run::{Run, RunOutcome};
 use sched_core::tables::{Key, Table, View, decode_trailing_number, keys};
 use sched_core::task::TaskStatus;
+use sched_core::task::validate::validate_name;
 use sched_core::text::hex;
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
@@ -50,6 +52,9 @@ use crate::shared::{StopOnFault, offload};
 use crate::state::{self, decode_run_id};
 use crate::status;
 use crate::status::ApiError;
+
+/// Searching this many bytes of arguments counts as reading one record.
+const SEARCHED_BYTES_PER_READ: usize = 8 * 1024;
 
 /// Maximum number of records read per page, including records that the filters exclude.
 const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
@@ -206,6 +211,8 @@ struct RunFilter {
     parent: Option<RunId>,
     /// If set, only calls are listed.
     calls: Option<CallFilter>,
+    /// Text in the arguments of a call, in lower case.
+    args_text: Option<String>,
 }
 
 impl RunFilter {
@@ -343,7 +350,8 @@ pub(crate) async fn list_runs(
 
     let filter = RunFilter {
         states,
-        calls: parse_call_filter(request.calls)?,
+        calls: parse_call_filter(request.calls, request.args_text.is_some())?,
+        args_text: request.args_text.map(parse_args_text).transpose()?,
         since: parse_optional_instant("since", request.since_unix_ms)?,
         until: parse_optional_instant("until", request.until_unix_ms)?,
         tasks: Filter::new(request.namespace, request.labels, "")?,
@@ -359,6 +367,11 @@ pub(crate) async fn list_runs(
     let (view, access) = api.read(ApiMethod::ListRuns).await?;
     filter.tasks.check_access(&access, ApiMethod::ListRuns)?;
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
+    if filter.args_text.is_some() {
+        let message = "expected a job, because the search is for calls";
+        let task = task.ok_or_else(|| status::invalid_field("task", message))?;
+        check_may_search_arguments(&view, &access, task)?;
+    }
     let parent = filter.parent.map(|id| find_run(&view, &access, id)).transpose()?;
     if let Some(parent) = &parent
         && let Some(task) = task
@@ -391,12 +404,34 @@ pub(crate) async fn list_runs(
     .await?
 }
 
-/// Reads a filter for calls. An empty filter counts as no filter.
-fn parse_call_filter(wire: Option<v1::CallFilter>) -> Result<Option<CallFilter>, Rejection> {
-    if wire.as_ref().is_none_or(|wire| *wire == v1::CallFilter::default()) {
+/// Reads a filter for calls. An empty filter counts as no filter, unless `is_needed`.
+fn parse_call_filter(
+    wire: Option<v1::CallFilter>,
+    is_needed: bool,
+) -> Result<Option<CallFilter>, Rejection> {
+    if !is_needed && wire.as_ref().is_none_or(|wire| *wire == v1::CallFilter::default()) {
         return Ok(None);
     }
     from_wire::call_filter(wire, CallStage::ALL.into()).map(Some)
+}
+
+fn parse_args_text(text: String) -> Result<String, Rejection> {
+    validate_name("args_text", &text)?;
+    Ok(text.to_ascii_lowercase())
+}
+
+/// Rejects a search by a caller that may not read arguments. Its results would reveal them.
+fn check_may_search_arguments(
+    view: &impl View,
+    access: &Access,
+    task: TaskId,
+) -> Result<(), Rejection> {
+    match state::read_task_status(view, task).or_stop() {
+        Some(status) if !access.rights.can_read_sensitive_values(&status.namespace) => {
+            Err(denied_error("searching arguments needs the role submitter, as reading them does"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Converts a run to wire form, with its progress and without the values that the caller may not
@@ -516,7 +551,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
             return Ok(None);
         };
 
-        if self.filter.matches(&run) {
+        if self.filter.matches(&run) && self.matches_arguments(&run)? {
             let read_task = || task_info(self.view, id.task, &self.filter.tasks).or_stop();
             let task = self.tasks.entry(id.task).or_insert_with(read_task);
             if let Some(task) = task
@@ -526,6 +561,19 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
             }
         }
         Ok(Some(run))
+    }
+
+    /// Whether the arguments of a run contain the text that the filter searches for, if it has one.
+    fn matches_arguments(&mut self, run: &Run) -> Result<bool, StorageFault> {
+        let Some(text) = &self.filter.args_text else { return Ok(true) };
+        let Some(call) = &run.call else { return Ok(false) };
+
+        let mut arguments =
+            run.read_arguments(self.view)?.unwrap_or_else(|| call.arguments.clone());
+        self.page.read += arguments.len() / SEARCHED_BYTES_PER_READ;
+
+        arguments.make_ascii_lowercase();
+        Ok(String::from_utf8_lossy(&arguments).contains(text))
     }
 
     fn into_reply(self, cursor: String) -> ListRunsReply {
@@ -691,7 +739,15 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
                 }
                 Some(&stage) if filter.allows_any(states) && section_may_match(stage, &calls) => {
                     let range = ALL_POSITIONS.start..below;
-                    scan_calls(view, task, stages, range, Order::NewestFirst, limit + 1)?
+                    let scope = (task, calls.group_key.as_deref());
+                    scan_calls_of_group_key(
+                        view,
+                        scope,
+                        stages,
+                        range,
+                        Order::NewestFirst,
+                        limit + 1,
+                    )?
                 }
                 Some(_) => Vec::new(),
             };
@@ -921,6 +977,7 @@ pub(crate) mod tests {
         let cause = state::read_run(&tables, first_run_id(1)).unwrap().unwrap().failure_cause();
         let calls = |key: Option<&str>, error: Option<&str>, cause| RunFilter {
             calls: Some(CallFilter {
+                group_key: None,
                 stages: CallStage::ALL.into(),
                 key: key.map(Into::into),
                 error: error.map(Into::into),

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::cluster::{channels, check, overview, problems, workers};
-use super::jobs::{answers, enqueue, publish, steps, sweeps};
+use super::jobs::{answers, enqueue, group_keys, publish, steps, sweeps};
 use super::tasks::{apply, changes, definitions, submit, task_lists};
 use super::{
     ApiContext, CallerApi, calendars, change_runs, lists, logs, minutes, queues, reads, timeline,
@@ -108,6 +108,9 @@ serve! {
             after publish::complete_deployments;
         cancel_by_id(CancelByIdRequest) = sweeps::cancel_by_id;
         delete_call(DeleteCallRequest) = changes::delete_call;
+        list_group_keys(ListGroupKeysRequest) = group_keys::list;
+        update_group_key(UpdateGroupKeyRequest) = group_keys::update,
+            after publish::complete_deployments;
         write_step(WriteStepRequest) = steps::write;
         finish_steps(FinishStepsRequest) = steps::finish;
         list_steps(ListStepsRequest) = steps::list;

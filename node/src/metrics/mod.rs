@@ -19,11 +19,15 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
+use sched_core::StorageFault;
 use sched_core::access::account::Usage;
 use sched_core::alerts::problem::{Problem, ProblemKind};
 use sched_core::config::Config;
 use sched_core::history::lineage::LostHistory;
-use sched_core::tables::keys;
+use sched_core::history::minute::MINUTE_MS;
+use sched_core::jobs::JobMinute;
+use sched_core::jobs::histogram::Histogram;
+use sched_core::tables::{Key, keys, read_record};
 use sched_raft::Metrics;
 use text::TextFormat;
 
@@ -33,6 +37,12 @@ use crate::state;
 
 /// Maximum number of problems per kind that are exported as individual time series.
 const PROBLEM_SERIES_MAX: usize = 500;
+
+/// Maximum number of jobs that get time series of their own.
+const JOB_SERIES_MAX: usize = 1000;
+
+/// Number of minutes, with the current one, over which the percentiles of a job are taken.
+const PERCENTILE_MINUTES: i64 = 5;
 
 /// Labels of a series.
 type Labels = Vec<(&'static str, String)>;
@@ -69,6 +79,7 @@ fn collect_metrics(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Regis
     add_trace_metrics(shared, &mut page);
     if let Some(term) = term {
         add_leader_metrics(term, &mut page);
+        add_job_metrics(shared, &mut page).or_stop();
     }
     add_problem_metrics(shared, &mut page);
     page.registry
@@ -218,6 +229,54 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let help = "Runs kept: ready for a worker, running, waiting for a delay or another run, with \
                 unknown outcome, finished, failed";
     page.labeled_gauges("runs", help, series.into());
+}
+
+/// Adds how long the calls of each job have waited and run. An idle job has no series.
+fn add_job_metrics(shared: &SharedNodeState, page: &mut MetricsPage) -> Result<(), StorageFault> {
+    let view = shared.replica.view();
+    let now = shared.clock.now();
+
+    let mut wait_series = Vec::new();
+    let mut duration_series = Vec::new();
+    for id in state::job_ids(&view)?.into_iter().take(JOB_SERIES_MAX) {
+        let mut waits = Histogram::default();
+        let mut durations = Histogram::default();
+        for age in 0..PERCENTILE_MINUTES {
+            if let Some(minute) = JobMinute::read(&view, id, now.plus_millis(-age * MINUTE_MS))? {
+                waits.merge(&minute.waits);
+                durations.merge(&minute.durations);
+            }
+        }
+
+        // A dequeued job may share its name with a newer one.
+        let Some(task) = state::task(&view, id)? else { continue };
+        let name = task.spec.name.unwrap_or_default();
+        if read_record(&view, &Key::Name(&task.spec.namespace, &name))? != Some(id) {
+            continue;
+        }
+
+        let labels = vec![("namespace", task.spec.namespace), ("task", name)];
+        wait_series.extend(percentile_series(&labels, &waits));
+        duration_series.extend(percentile_series(&labels, &durations));
+    }
+
+    let help = "Time from a call's due time to its first assignment, in the last five minutes";
+    page.registry.register_with_unit("job_wait", help, Unit::Seconds, Series(wait_series));
+    let help = "Duration of the calls that have finished in the last five minutes";
+    page.registry.register_with_unit("job_duration", help, Unit::Seconds, Series(duration_series));
+    Ok(())
+}
+
+/// Returns the percentiles of a histogram in seconds, or nothing if it is empty.
+fn percentile_series(labels: &Labels, histogram: &Histogram) -> Vec<(Labels, f64)> {
+    let mut series = Vec::new();
+    for percent in [50, 95, 99] {
+        let Some(ms) = histogram.percentile(percent) else { break };
+        let mut labels = labels.clone();
+        labels.push(("percentile", percent.to_string()));
+        series.push((labels, Duration::from_millis(ms).as_secs_f64()));
+    }
+    series
 }
 
 fn add_trace_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {

@@ -27,16 +27,15 @@ pub fn call_filter(
     filter: Option<v1::CallFilter>,
     stages: Vec<CallStage>,
 ) -> Result<CallFilter, Rejection> {
-    let v1::CallFilter { key, error, cause } = filter.unwrap_or_default();
-    if let Some(key) = &key {
-        validate_name("key", key)?;
-    }
-    if let Some(error) = &error {
-        validate_name("error", error)?;
+    let v1::CallFilter { key, error, cause, group_key } = filter.unwrap_or_default();
+    for (field, text) in [("key", &key), ("error", &error), ("group_key", &group_key)] {
+        if let Some(text) = text {
+            validate_name(field, text)?;
+        }
     }
 
     let cause = cause.map(|id| parse_cause_id(&id)).transpose()?;
-    Ok(CallFilter { stages, key, error, cause })
+    Ok(CallFilter { stages, key, error, cause, group_key })
 }
 
 fn parse_cause_id(id: &str) -> Result<u32, Rejection> {

@@ -4,6 +4,7 @@
 //! the same way. Timestamps here are in UTC, and the front ends convert them to other time zones.
 
 mod action;
+mod job;
 mod step;
 
 use std::borrow::Cow;

@@ -55,6 +55,28 @@ pub(super) fn routes() -> Vec<Route> {
         )
         .document(),
         plain!(
+            GET "/tasks/{task}/group-keys" ListGroupKeysRequest {
+                task: path_task,
+                group_key: query,
+                limit: query
+            },
+            "Lists the largest group keys of a job"
+        )
+        .document(),
+        plain!(
+            POST "/tasks/{task}/group-keys" UpdateGroupKeyRequest {
+                task: path_task,
+                group_key: required_body,
+                weight: body,
+                concurrency: body,
+                rate: body,
+                paused: body,
+                unset: body
+            },
+            "Pauses or resumes one group key of a job, or changes its weight or its limits"
+        )
+        .document(),
+        plain!(
             DELETE "/runs/{run}" DeleteCallRequest { run: path_run },
             "Deletes a call that has finished, with its arguments and result"
         )
@@ -70,6 +92,7 @@ fn sweep_route(path: &'static str, change: CallChange, summary: &'static str) ->
             filter.key: query,
             filter.error: query,
             filter.cause: query,
+            filter.group_key: query,
             from: query
         },
         summary
@@ -104,8 +127,7 @@ pub(super) struct NewCall {
     if_exists: Option<IfExists>,
     /// Longest time by which replacements can postpone a call; ten times `delay` by default
     max_wait: Option<Duration>,
-    /// The job's rate and concurrency limits count separately for each group key, such as the id of
-    /// a customer
+    /// Whose work the call is, such as the id of a customer; the group keys of a job take turns
     group_key: Option<String>,
     /// Replaces the job's priority
     #[schemars(range(min = -100, max = 100))]

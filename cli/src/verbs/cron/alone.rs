@@ -42,8 +42,12 @@ impl LocalRequest {
         let (question, task) = match verb {
             Verb::Runs(runs) => (Question::Runs, runs.request.task.clone()?),
             Verb::Logs(logs) => (Question::Logs, logs.run.clone()),
-            Verb::Pause(pause) => (Question::Pause, only_task(&pause.tasks)?),
-            Verb::Resume(selection) => (Question::Resume, only_task(selection)?),
+            Verb::Pause(pause) if pause.group_key.is_none() => {
+                (Question::Pause, only_task(&pause.tasks)?)
+            }
+            Verb::Resume(resume) if resume.group_key.is_none() => {
+                (Question::Resume, only_task(&resume.tasks)?)
+            }
             _ => return None,
         };
 

@@ -1,9 +1,9 @@
-//! Counts the calls of each job and lane, and admits calls from the backlog.
+//! Counts the calls of each job, and has its lanes [admit](super::admission) calls.
 //!
 //! A due call of a [job](crate::jobs) waits in the job's *backlog*, which is divided into *lanes*
-//! of calls that can start under the same conditions. Each lane has [`ADMITTED_CALLS_MAX`] *places*
-//! for *admitted* calls, which have the job's current policies and wait like any other run. When a
-//! call leaves its place, the call at the front of the lane is admitted.
+//! of calls that can start under the same conditions. Each lane has some *places* for *admitted*
+//! calls, which have the job's current policies and wait like any other run. When a call leaves its
+//! place, the call at the front of the lane is admitted.
 //!
 //! The handlers of commands write calls, but not these counters. Instead:
 //!
@@ -14,29 +14,22 @@
 //! So a thousand reports in one log entry cost one write of the job's status and one read of its
 //! backlog.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-
-use crate::apply::ctx::{ApplyContext, CallChange};
+use crate::apply::ctx::{ApplyContext, CallChange, CallPlace, LanePlace};
+use crate::apply::jobs::admission::LaneWriter;
 use crate::apply::jobs::enqueue::update_key;
 use crate::apply::jobs::failures::{call_failure_job, count_failure};
 use crate::apply::jobs::sweep::cancel_ahead_of_sweep;
 use crate::apply::runs::fail_run;
-use crate::apply::runs::group::state_in_group;
 use crate::apply::steps::subtasks::count_subtasks;
 use crate::error::StorageFault;
 use crate::history::minute::start_of_minute;
-use crate::ids::{RunId, TaskId};
-use crate::jobs::{CallStage, JobMinute, Lane};
-use crate::limits::ADMITTED_CALLS_MAX;
+use crate::ids::TaskId;
+use crate::jobs::{CallAdmission, CallStage, JobMinute};
 use crate::run::reason::{RequeueReason, RunReason};
 use crate::run::{Run, RunState, WaitReason};
-use crate::tables::{Key, Table, View, decode_record, keys};
-use crate::task::{TaskState, TaskStatus};
+use crate::tables::Key;
+use crate::task::TaskStatus;
 use crate::time::Timestamp;
-
-/// Number of adjacent calls from which one scan costs less than a lookup for each.
-const SCANNED_CALLS_MIN: usize = 8;
 
 /// Updates all records that depend on a call, after the call was written or deleted.
 pub(crate) fn track_call(
@@ -68,12 +61,8 @@ fn collect_call_change(
     old: Option<&Run>,
     new: Option<&Run>,
 ) {
-    let stage_and_lane_of = |run: &Run| {
-        let lane_and_due_time = run.lane().map(|lane| (lane, run.scheduled_at));
-        Some((run.call_stage()?, lane_and_due_time))
-    };
-    let from = old.and_then(stage_and_lane_of);
-    let to = new.and_then(stage_and_lane_of);
+    let from = old.and_then(place_of);
+    let to = new.and_then(place_of);
 
     // A LOST call that fails after the clock was set back stays in its stage, but retention
     // must learn of the earlier time.
@@ -83,8 +72,37 @@ fn collect_call_change(
 
     if from != to || ends_earlier {
         let ran_ms = run.times.ran_ms.unwrap_or(0);
-        ctx.call_changes.push(CallChange { run: run.id, from, to, ended_at, ran_ms });
+        let is_first_start = old.is_some_and(|old| old.times.assigned_at.is_none());
+        let waited_ms = if is_first_start { run.late_ms() } else { None };
+        ctx.call_changes.push(CallChange { run: run.id, from, to, ended_at, ran_ms, waited_ms });
     }
+}
+
+/// Returns where a call is counted.
+fn place_of(run: &Run) -> Option<CallPlace> {
+    let call = run.call.as_ref()?;
+    let lane = run.lane_column().map(|column| LanePlace {
+        group_key: run.group_key().to_owned(),
+        id: call.lane(),
+        priority: call.options.priority,
+        queue: call.options.queue.clone(),
+        column,
+        due: run.scheduled_at,
+        turn: call.admission.turn,
+    });
+    Some(CallPlace { stage: run.call_stage()?, lane })
+}
+
+/// Has the group key of a call in the backlog admit calls, although none of them has changed.
+pub(crate) fn wake_group_key(ctx: &mut ApplyContext<'_>, call: &Run) {
+    ctx.call_changes.push(CallChange {
+        run: call.id,
+        from: place_of(call),
+        to: place_of(call),
+        ended_at: Timestamp::MIN,
+        ran_ms: 0,
+        waited_ms: None,
+    });
 }
 
 /// Updates the counters for the collected changes of calls, and fills the places that have
@@ -111,7 +129,10 @@ pub(crate) fn settle_calls(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFaul
             let mut status = old.clone();
             count_calls(ctx, task, &mut status, job_changes)?;
             ctx.update_status(task, &old, &status)?;
-            update_lanes(ctx, task, &status, job_changes)?;
+
+            let mut lanes = LaneWriter::new(task, &status);
+            lanes.settle(ctx, job_changes)?;
+            lanes.finish(ctx);
         }
     }
     Ok(())
@@ -127,22 +148,22 @@ fn count_calls(
 ) -> Result<(), StorageFault> {
     let Some(job) = &mut status.job else { return Ok(()) };
 
-    // The records of minutes form a ring, so the slot may still hold a minute of an earlier day.
     let key = Key::JobMinute(task, JobMinute::slot(ctx.now()));
     let begins = start_of_minute(ctx.now());
-    let old_minute = match ctx.get::<JobMinute>(&key)? {
-        Some(minute) if minute.begins == begins => minute,
-        _ => JobMinute { begins, ..JobMinute::default() },
-    };
+    let stored_minute = JobMinute::read(&ctx.staged, task, ctx.now())?;
+    let old_minute = stored_minute.unwrap_or(JobMinute { begins, ..JobMinute::default() });
 
-    let mut minute = old_minute;
+    let mut minute = old_minute.clone();
     for change in changes {
-        match change.from {
-            Some((stage, _)) => job.counts[stage as usize] -= 1,
+        match &change.from {
+            Some(place) => job.counts[place.stage as usize] -= 1,
             None => minute.arrived += 1,
         }
+        if let Some(waited_ms) = change.waited_ms {
+            minute.waits.record(waited_ms.max(0).unsigned_abs());
+        }
 
-        let Some((stage, _)) = change.to else { continue };
+        let Some(CallPlace { stage, .. }) = change.to else { continue };
         job.counts[stage as usize] += 1;
         if let Some(index) = CallStage::ENDED.iter().position(|ended| *ended == stage) {
             let oldest = job.oldest[index].unwrap_or(Timestamp::MAX);
@@ -154,6 +175,7 @@ fn count_calls(
         } else if stage == CallStage::Finished {
             minute.finished += 1;
             minute.ran_ms = minute.ran_ms.saturating_add(change.ran_ms);
+            minute.durations.record(change.ran_ms);
         }
     }
 
@@ -169,159 +191,6 @@ fn count_calls(
     Ok(())
 }
 
-/// Updates the counters of lanes, and admits at most one call for each change. That is enough
-/// to keep a full lane full, and it bounds the work when many lanes are empty after a pause.
-/// Those lanes are filled by `Sweep`.
-fn update_lanes(
-    ctx: &mut ApplyContext<'_>,
-    task: TaskId,
-    status: &TaskStatus,
-    changes: &[CallChange],
-) -> Result<(), StorageFault> {
-    let mut updates = BTreeMap::new();
-    for change in changes {
-        if let Some((stage, Some((id, _)))) = change.from {
-            let update = load_lane(ctx, &mut updates, task, id)?;
-            update.remove_call(stage);
-        }
-        if let Some((stage, Some((id, due)))) = change.to {
-            let update = load_lane(ctx, &mut updates, task, id)?;
-            update.add_call(stage, due, change.run.number);
-        }
-    }
-
-    for (id, LaneUpdate { lane, admissions_max }) in updates {
-        if lane.backlog + lane.admitted == 0 {
-            ctx.delete(&Key::Lane(task, id));
-        } else {
-            admit_calls(ctx, task, status, id, lane, admissions_max)?;
-        }
-    }
-    Ok(())
-}
-
-/// A lane whose counters are being updated. A lane counts only calls in the stages `Backlog` and
-/// `Admitted`.
-struct LaneUpdate {
-    lane: Lane,
-    /// Number of calls that have joined the backlog, or have freed the place of an admitted call.
-    admissions_max: u64,
-}
-
-impl LaneUpdate {
-    fn remove_call(&mut self, stage: CallStage) {
-        if stage == CallStage::Backlog {
-            self.lane.backlog = self.lane.backlog.saturating_sub(1);
-        } else {
-            self.lane.admitted = self.lane.admitted.saturating_sub(1);
-            self.admissions_max += 1;
-        }
-    }
-
-    fn add_call(&mut self, stage: CallStage, due: Timestamp, number: u64) {
-        if stage == CallStage::Backlog {
-            if self.lane.backlog == 0 || (due, number) < self.lane.front {
-                self.lane.front = (due, number);
-            }
-            self.lane.backlog = self.lane.backlog.saturating_add(1);
-            self.admissions_max += 1;
-        } else {
-            self.lane.admitted = self.lane.admitted.saturating_add(1);
-        }
-    }
-}
-
-/// Returns the update of the lane `id`. Reads the lane if `updates` does not have it yet.
-fn load_lane<'a>(
-    ctx: &ApplyContext<'_>,
-    updates: &'a mut BTreeMap<u64, LaneUpdate>,
-    task: TaskId,
-    id: u64,
-) -> Result<&'a mut LaneUpdate, StorageFault> {
-    match updates.entry(id) {
-        Entry::Occupied(entry) => Ok(entry.into_mut()),
-        Entry::Vacant(entry) => {
-            let lane = ctx.get::<Lane>(&Key::Lane(task, id))?.unwrap_or_default();
-            Ok(entry.insert(LaneUpdate { lane, admissions_max: 0 }))
-        }
-    }
-}
-
-/// Admits up to `admissions_max` calls from the front of a lane, as far as the lane has places for
-/// them, and stores the lane. Returns how many calls it has admitted.
-pub(super) fn admit_calls(
-    ctx: &mut ApplyContext<'_>,
-    task: TaskId,
-    status: &TaskStatus,
-    id: u64,
-    mut lane: Lane,
-    admissions_max: u64,
-) -> Result<usize, StorageFault> {
-    let is_open = status.pause.is_none() && status.state != TaskState::Terminated;
-    let free_places = ADMITTED_CALLS_MAX.saturating_sub(lane.admitted);
-    let admissions = if is_open { free_places.min(admissions_max) as usize } else { 0 };
-
-    // `lane.front` is where the scan of the lane begins. While a sweep cancels calls, read one
-    // entry even if none can be admitted, so that the front moves past the cancelled calls.
-    let entries = if status.is_cancelling_calls() { admissions.max(1) } else { admissions };
-    let limit = entries.min(lane.backlog as usize);
-
-    let (from, to) = lane.backlog_range(task, id);
-    let mut numbers = Vec::with_capacity(limit);
-    for (key, _) in ctx.staged.scan(Table::Backlog, &from, &to, limit)? {
-        let (.., due, number) = keys::Backlog::parts(&key)?;
-        lane.front = (due, number);
-        if numbers.len() == admissions || status.cancels_backlog_up_to(number) {
-            break;
-        }
-        numbers.push(number);
-    }
-
-    // The calls can be read in advance, because admitting one changes no other call in the
-    // backlog.
-    for old in read_calls(ctx, task, &numbers)? {
-        let mut new = old.clone();
-        new.adopt_policy(status);
-        new.rate_timer = None;
-        new.state = state_in_group(ctx, &new)?;
-        ctx.update_run(&old, &new)?;
-    }
-
-    ctx.put(&Key::Lane(task, id), &lane);
-    Ok(numbers.len())
-}
-
-/// Reads calls that an index lists, in the order of `numbers`.
-fn read_calls(
-    ctx: &ApplyContext<'_>,
-    task: TaskId,
-    numbers: &[u64],
-) -> Result<Vec<Run>, StorageFault> {
-    let mut calls = Vec::with_capacity(numbers.len());
-    for adjacent in numbers.chunk_by(|number, next| number + 1 == *next) {
-        let first = adjacent[0];
-        let count = adjacent.len();
-
-        if count >= SCANNED_CALLS_MIN {
-            let from = Key::Run(RunId::new(task, first)).encode();
-            let to = Key::Run(RunId::new(task, first + count as u64)).encode();
-            let records = ctx.staged.scan(Table::Runs, &from, &to, count)?;
-            // If a record is missing, the lookups below name it.
-            if records.len() == count {
-                for (key, value) in records {
-                    calls.push(decode_record(Table::Runs, &key, &value)?);
-                }
-                continue;
-            }
-        }
-
-        for number in adjacent {
-            calls.push(ctx.listed_run(RunId::new(task, *number))?);
-        }
-    }
-    Ok(calls)
-}
-
 /// Sends an admitted call back to the backlog if its job was paused or changed since the
 /// admission. Returns whether it did so.
 pub(crate) fn return_call_if_outdated(
@@ -333,9 +202,17 @@ pub(crate) fn return_call_if_outdated(
         return Ok(false);
     }
 
-    let new = Run { state: RunState::Pending(WaitReason::Backlog), ..run.clone() };
-    ctx.update_run(run, &new)?;
+    return_call(ctx, run)?;
     Ok(true)
+}
+
+/// Sends an admitted call back to the backlog, where it waits for a new turn.
+pub(crate) fn return_call(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<(), StorageFault> {
+    let mut new = Run { state: RunState::Pending(WaitReason::Backlog), ..old.clone() };
+    if let Some(call) = &mut new.call {
+        call.admission = CallAdmission::default();
+    }
+    ctx.update_run(old, &new)
 }
 
 /// Returns why a pending call must fail instead of starting: it has expired, or its job now

@@ -15,6 +15,8 @@
 //! Before that, a call that `replaces` cancels an earlier call that waits between two attempts,
 //! unless the earlier call has steps.
 
+use std::collections::BTreeSet;
+
 use serde_bytes::Bytes;
 
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
@@ -26,8 +28,10 @@ use crate::apply::tasks::submit::submit;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
 use crate::jobs::calls::calls_with_key;
-use crate::jobs::{CallDetails, CallStage, Joins, NewCall, not_a_job};
-use crate::limits::{ARGUMENT_PREVIEW_BYTES, INLINE_ARGUMENT_BYTES_MAX};
+use crate::jobs::group_keys::read_lanes;
+use crate::jobs::lanes::Lane;
+use crate::jobs::{CallDetails, CallOptions, CallStage, Joins, NewCall, not_a_job};
+use crate::limits::{ARGUMENT_PREVIEW_BYTES, INLINE_ARGUMENT_BYTES_MAX, LANES_PER_GROUP_KEY_MAX};
 use crate::run::WaitReason::{Backlog, Delayed, Successor};
 use crate::run::reason::StopReason;
 use crate::run::{Creator, Run, RunOrigin, RunState};
@@ -60,6 +64,7 @@ pub(crate) fn enqueue(
 
         let mut status = old.clone();
         for call in job_calls {
+            check_lane_count(ctx, task, &call.options)?;
             let run = add_call(ctx, task, &mut status, call)?;
             runs.push(run);
         }
@@ -132,7 +137,14 @@ pub(super) fn add_call(
     new.scheduled_at = delayed_until.unwrap_or(new.scheduled_at.min(now));
     new.delayed_since = call.is_due_relative.then_some(now);
 
-    let details = new_call_details(call, created_at, now);
+    let mut details = new_call_details(call, created_at, now);
+    // For the same reason, it keeps its turn.
+    if let Some(old) = &old
+        && delayed_until.is_none()
+        && is_admitted_in_lane(old, call)
+    {
+        details.admission.turn = old.turn();
+    }
     if details.has_large_arguments() {
         ctx.put(&Key::Arguments(new.id), &Bytes::new(&call.arguments));
     }
@@ -160,6 +172,46 @@ pub(super) fn add_call(
     }
     ctx.set_run(new.id, old.as_ref(), Some(&new))?;
     Ok(new.id)
+}
+
+/// Whether `old` is admitted, and `new` belongs to the same lane.
+fn is_admitted_in_lane(old: &Run, new: &NewCall) -> bool {
+    let Some(old_call) = &old.call else { return false };
+    let is_same_lane = old_call.options.group_key == new.options.group_key
+        && old_call.lane() == new.options.lane(&[]);
+
+    // Two replacements in one log entry find the call in the backlog, with the turn of the first.
+    let is_admitted = old.call_stage() == Some(CallStage::Admitted) || old.kept_turn().is_some();
+    is_same_lane && is_admitted
+}
+
+/// Rejects a call that would give its group key too many lanes. Priorities alone cannot do that.
+fn check_lane_count(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    options: &CallOptions,
+) -> Result<(), HandlerError> {
+    let (Some(group_key), Some(_)) = (&options.group_key, &options.queue) else { return Ok(()) };
+    let new_lane = options.lane(&[]);
+    if ctx.get::<Lane>(&Key::Lane(task, group_key, new_lane))?.is_some() {
+        return Ok(());
+    }
+
+    // The lanes that earlier calls of this log entry need are not stored yet.
+    let changes = ctx.call_changes.iter().filter(|change| change.run.task == task);
+    let places = changes.filter_map(|change| change.to.as_ref()?.lane.as_ref());
+    let mut lanes: BTreeSet<u64> =
+        places.filter(|place| place.group_key == *group_key).map(|place| place.id).collect();
+    lanes.extend(read_lanes(&ctx.staged, task, group_key)?.into_iter().map(|(id, _)| id));
+
+    if lanes.len() >= LANES_PER_GROUP_KEY_MAX && !lanes.contains(&new_lane) {
+        let message = format!(
+            "the calls of the group key {group_key:?} have {LANES_PER_GROUP_KEY_MAX} combinations \
+             of queue and priority; expected one of those"
+        );
+        return Err(Rejection::invalid("queue", message).into());
+    }
+    Ok(())
 }
 
 /// Returns the due time of a call that replaces a waiting call, which was created at `created_at`.

@@ -1,10 +1,12 @@
 //! The rules for [jobs and calls](crate::jobs). This file handles `Publish`, and ends, retries and
 //! deletes single calls.
 
+mod admission;
 pub(crate) mod backlog;
 pub(crate) mod enqueue;
 pub(crate) mod external_ids;
 pub(crate) mod failures;
+pub(crate) mod group_keys;
 pub(crate) mod sweep;
 
 use super::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
@@ -22,7 +24,7 @@ use crate::jobs::{CallPosition, CallStage, Release, ReleaseId, not_a_job};
 use crate::limits::{ITEMS_PER_COMMAND_MAX, KNOWN_RELEASES_MAX, RELEASES_MAX};
 use crate::run::reason::{RunReason, StopReason};
 use crate::run::{Run, RunState, WaitReason};
-use crate::tables::{Key, Table, keys};
+use crate::tables::{Key, Table, View, keys};
 use crate::task::{PolicySpec, TaskStatus};
 use crate::time::Timestamp;
 
@@ -250,11 +252,15 @@ pub(crate) fn delete_job_records(
     task: TaskId,
     namespace: &str,
 ) -> Result<(), StorageFault> {
-    for (key, value) in keys::JobMinute::with(task).scan(&ctx.staged, usize::MAX)? {
-        ctx.refund(namespace, Table::Jobs, &key, &value);
+    for (from, to) in [keys::JobMinute::with(task).all(), keys::GroupKey::with(task).all()] {
+        let records = ctx.staged.scan(Table::Jobs, &from, &to, usize::MAX)?;
+        for (key, value) in &records {
+            ctx.refund(namespace, Table::Jobs, key, value);
+        }
+        if !records.is_empty() {
+            ctx.staged.delete_range(Table::Jobs, from, to);
+        }
     }
-    let (from, to) = keys::JobMinute::with(task).all();
-    ctx.staged.delete_range(Table::Jobs, from, to);
 
     ctx.delete(&Key::Sweeping(task));
     ctx.delete_charged(namespace, &Key::HeldAnswers(task))?;

@@ -18,7 +18,8 @@ use crate::alerts::problem::ProblemId;
 use crate::alerts::report::Incident;
 use crate::apply::alerts::problems::close_problem;
 use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
-use crate::apply::jobs::backlog::{admit_calls, return_call_if_outdated};
+use crate::apply::jobs::admission::LaneWriter;
+use crate::apply::jobs::backlog::return_call_if_outdated;
 use crate::apply::jobs::failures::dismiss_call;
 use crate::apply::jobs::retry_call;
 use crate::apply::runs::stop_run;
@@ -26,13 +27,17 @@ use crate::apply::steps::forget_steps;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
-use crate::jobs::calls::{ALL_POSITIONS, FailureCause, Order, calls_with_key, scan_calls};
+use crate::jobs::calls::{
+    ALL_POSITIONS, FailureCause, Order, calls_with_key, scan_calls, scan_calls_of_group_key,
+};
+use crate::jobs::group_keys::read_lanes;
+use crate::jobs::lanes::{LaneColumn, LaneCounts, LaneId};
 use crate::jobs::{CallFilter, CallPosition, CallStage, Refresh, Sweep, SweepAction, not_a_job};
-use crate::limits::{ADMITTED_CALLS_MAX, ITEMS_PER_COMMAND_MAX, SWEEPS_MAX};
+use crate::limits::{ITEMS_PER_COMMAND_MAX, SWEEPS_MAX};
 use crate::run::reason::StopReason;
 use crate::run::steps::Step;
 use crate::run::{Run, RunState};
-use crate::tables::{Key, Table, View, decode_record, keys};
+use crate::tables::{Key, Table, View, keys};
 use crate::task::{TaskState, TaskStatus};
 use crate::time::Timestamp;
 
@@ -78,16 +83,18 @@ pub(crate) fn take_step(ctx: &mut ApplyContext<'_>, task: TaskId) -> Result<Repl
 
     let next_refresh = match refresh {
         Refresh::Calls(first) => refresh_calls(ctx, task, &mut status, first)?,
-        Refresh::Lanes(first) => fill_lanes(ctx, task, &status, first)?,
+        Refresh::Lanes(group_key, lane) => {
+            fill_lanes(ctx, &status, LaneId { task, group_key: &group_key, lane })?
+        }
         Refresh::Done => {
             let open_before = open_sweeps(&mut status).count();
             continue_sweep(ctx, task, &mut status, CALLS_PER_STEP)?;
             let has_sweep_ended = open_sweeps(&mut status).count() < open_before;
 
-            // `admit_calls` stops at a call that a sweep is going to cancel. Later calls may have
+            // Admission stops at a call that a sweep is going to cancel. Later calls may have
             // waited behind it, so fill the lanes again when the sweep has ended.
             if has_sweep_ended && old.is_cancelling_calls() {
-                Refresh::Lanes(0)
+                Refresh::ALL_LANES
             } else {
                 Refresh::Done
             }
@@ -129,23 +136,35 @@ impl Sweep {
 }
 
 impl TaskStatus {
-    /// Whether an incomplete sweep cancels waiting calls of this job. A call that is retried now
-    /// might be cancelled again.
+    /// Whether an incomplete sweep cancels waiting calls of this job.
     pub(crate) fn is_cancelling_calls(&self) -> bool {
-        self.job.iter().flat_map(|job| &job.sweeps).any(|sweep| {
-            let selects_unfinished = sweep.filter.stages.iter().any(|stage| !stage.is_ended());
-            sweep.is_cancelling() && selects_unfinished
-        })
+        self.cancelling_filters().next().is_some()
     }
 
-    /// Whether an incomplete sweep cancels all calls in the backlog up to this run number.
-    /// Admitting them would be wasted work.
-    pub(super) fn cancels_backlog_up_to(&self, number: u64) -> bool {
+    /// Whether such a sweep may select calls with this group key. A call that is retried now might
+    /// be cancelled again.
+    pub(crate) fn is_cancelling_calls_of(&self, group_key: &str) -> bool {
+        self.cancelling_filters()
+            .any(|filter| filter.group_key.as_ref().is_none_or(|key| key == group_key))
+    }
+
+    fn cancelling_filters(&self) -> impl Iterator<Item = &CallFilter> {
+        let sweeps = self.job.iter().flat_map(|job| &job.sweeps);
+        let filters = sweeps.filter(|sweep| sweep.is_cancelling()).map(|sweep| &sweep.filter);
+        filters.filter(|filter| filter.stages.iter().any(|stage| !stage.is_ended()))
+    }
+
+    /// Whether an incomplete sweep cancels all calls in the backlog of a group key, up to this run
+    /// number. Admitting them would be wasted work.
+    pub(super) fn cancels_backlog_up_to(&self, group_key: &str, number: u64) -> bool {
         self.job.iter().flat_map(|job| &job.sweeps).any(|sweep| {
-            let CallFilter { stages, key: None, error: None, cause: None } = &sweep.filter else {
+            let CallFilter { stages, key: None, error: None, cause: None, .. } = &sweep.filter
+            else {
                 return false;
             };
-            let selects_all = stages.contains(&CallStage::Backlog);
+
+            let selects_key = sweep.filter.group_key.as_ref().is_none_or(|key| key == group_key);
+            let selects_all = selects_key && stages.contains(&CallStage::Backlog);
             sweep.is_cancelling() && selects_all && sweep.covers_number(number)
         })
     }
@@ -177,7 +196,10 @@ pub(crate) fn start_sweep(
     let newest_call =
         scan_calls(&ctx.staged, task, &filter.stages, ALL_POSITIONS, Order::NewestFirst, 1)?.pop();
     let last_ended_at = newest_call.map_or(Timestamp::MIN, |(ended_at, _)| ended_at);
-    let total = job.count(&filter.stages);
+    let total = match &filter.group_key {
+        Some(group_key) => count_calls_of_group_key(ctx, task, group_key, &filter.stages)?,
+        None => job.count(&filter.stages),
+    };
     job.sweeps.push(Sweep {
         number,
         action,
@@ -199,6 +221,29 @@ pub(crate) fn start_sweep(
         request_sweeping(ctx, task, Refresh::Calls(0));
     }
     Ok(())
+}
+
+/// Returns how many calls of a group key are in these stages. History is not counted.
+fn count_calls_of_group_key(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    group_key: &str,
+    stages: &[CallStage],
+) -> Result<u64, StorageFault> {
+    let mut counts = LaneCounts::default();
+    for (_, lane) in read_lanes(&ctx.staged, task, group_key)? {
+        counts += lane.counts;
+    }
+
+    let count = |stage: &CallStage| match stage {
+        CallStage::Scheduled => counts.scheduled(),
+        CallStage::Backlog => counts[LaneColumn::Backlog] + counts[LaneColumn::Successor],
+        CallStage::Admitted => counts[LaneColumn::Admitted],
+        CallStage::Running => counts[LaneColumn::Running],
+        CallStage::Failed => counts[LaneColumn::Failed],
+        CallStage::Finished | CallStage::Discarded => 0,
+    };
+    Ok(stages.iter().map(count).sum())
 }
 
 /// Cancels the calls of a job that is being dequeued. Running calls may end unless `kill` is
@@ -294,7 +339,10 @@ fn next_calls_of_sweep(
     let ended_range = from.max(first_ended)..(last_ended_at, last_number + 1);
 
     let stages = &sweep.filter.stages;
-    let scan = |range| scan_calls(&ctx.staged, task, stages, range, Order::OldestFirst, limit);
+    let scope = (task, sweep.filter.group_key.as_deref());
+    let scan = |range| {
+        scan_calls_of_group_key(&ctx.staged, scope, stages, range, Order::OldestFirst, limit)
+    };
     let mut page: Vec<CallPosition> = match &sweep.filter.key {
         Some(key) => calls_with_key(&ctx.staged, task, key)?
             .iter()
@@ -423,32 +471,36 @@ fn refresh_calls(
 
     match page.get(limit) {
         Some((_, next_number)) => Ok(Refresh::Calls(*next_number)),
-        None => Ok(Refresh::Lanes(0)),
+        None => Ok(Refresh::ALL_LANES),
     }
 }
 
 /// Admits calls in the lanes from `first` on, until the step has done enough work.
 fn fill_lanes(
     ctx: &mut ApplyContext<'_>,
-    task: TaskId,
     status: &TaskStatus,
-    first: u64,
+    first: LaneId<'_>,
 ) -> Result<Refresh, StorageFault> {
     if status.pause.is_some() || status.state == TaskState::Terminated {
         return Ok(Refresh::Done);
     }
 
-    let (from, to) = keys::Lane::with(task).starting_at(first);
-    let mut work = 0;
-    for (key, value) in ctx.staged.scan(Table::Jobs, &from, &to, ITEMS_PER_COMMAND_MAX + 1)? {
-        let (_, id) = keys::Lane::parts(&key)?;
-        if work >= ITEMS_PER_COMMAND_MAX {
-            return Ok(Refresh::Lanes(id));
-        }
+    let (_, to) = keys::Lane::with(first.task).all();
+    let page =
+        ctx.staged.scan(Table::Jobs, &first.key().encode(), &to, ITEMS_PER_COMMAND_MAX + 1)?;
 
-        let lane = decode_record(Table::Jobs, &key, &value)?;
-        let admitted = admit_calls(ctx, task, status, id, lane, ADMITTED_CALLS_MAX)?;
-        work += 1 + admitted;
+    let mut lanes = LaneWriter::new(first.task, status);
+    let mut next_step = Refresh::Done;
+    let mut work = 0;
+    for (key, _) in &page {
+        let (task, group_key, lane) = keys::Lane::parts(key)?;
+        if work >= ITEMS_PER_COMMAND_MAX as u64 {
+            next_step = Refresh::Lanes(group_key.to_owned(), lane);
+            break;
+        }
+        work += 1 + lanes.fill(ctx, LaneId { task, group_key, lane })?;
     }
-    Ok(Refresh::Done)
+
+    lanes.finish(ctx);
+    Ok(next_step)
 }

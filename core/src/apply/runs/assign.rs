@@ -16,7 +16,7 @@ use crate::apply::authorize::load_access;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::history::lineage::find_loss_covering;
 use crate::apply::jobs::backlog::{
-    call_fail_reason, end_call_if_unwanted, return_call_if_outdated,
+    call_fail_reason, end_call_if_unwanted, return_call, return_call_if_outdated,
 };
 use crate::apply::jobs::external_ids::has_cancelled_id;
 use crate::apply::runs::group::state_in_group;
@@ -183,6 +183,11 @@ fn withdraw_call_if_needed(
         }
     }
 
+    // The start would be logged with an outdated time, and stop counting too early.
+    if ctx.time_unconfirmed && call.group_key_rate().is_some() {
+        return_call(ctx, call)?;
+        return Ok(true);
+    }
     return_call_if_outdated(ctx, status, call)
 }
 

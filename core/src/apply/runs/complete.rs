@@ -821,8 +821,10 @@ fn state_without_delay(
         return Ok(RunState::Pending(Deferred));
     }
 
-    // The run can be ready at once if it still holds its place in the concurrency group.
-    if old.state.uses_capacity() && status.pause.is_none() && !lacks_worker(ctx, new)? {
+    // The run can be ready at once if it still holds its place in the concurrency group. A call
+    // must be admitted again, under the present limits of its group key.
+    let keeps_place = new.call.is_none() && old.state.uses_capacity();
+    if keeps_place && status.pause.is_none() && !lacks_worker(ctx, new)? {
         return Ok(RunState::Pending(Ready));
     }
     state_for_due_run(ctx, status, new)

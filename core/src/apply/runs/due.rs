@@ -14,13 +14,14 @@
 //! | is a child that has been LOST for too long | It fails. |
 //! | is a child whose worker has been absent for too long | That wait ends. |
 //! | has the timer of its group's rate limit | The runs that the rate allows are unblocked. |
+//! | has the timer of its group key's rate limit | The key admits calls again. |
 //! | has reached the end of its delay | Its due steps close, and it is woken. |
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::dependencies::needs::{end_wait_for_needs, is_wait_for_needs_over};
-use crate::apply::jobs::backlog::end_call_if_unwanted;
+use crate::apply::jobs::backlog::{end_call_if_unwanted, wake_group_key};
 use crate::apply::runs::children::end_wait_for_worker;
-use crate::apply::runs::group::end_rate_timer;
+use crate::apply::runs::group::{end_rate_timer, set_rate_timer};
 use crate::apply::runs::overlap::end_delay;
 use crate::apply::runs::stop_run;
 use crate::apply::steps::close_due_steps;
@@ -29,7 +30,7 @@ use crate::command::Reply;
 use crate::error::StorageFault;
 use crate::ids::RunId;
 use crate::limits;
-use crate::run::WaitReason::{Absent, Blocked, Delayed, Needing};
+use crate::run::WaitReason::{Absent, Backlog, Blocked, Delayed, Needing};
 use crate::run::reason::StopReason;
 use crate::run::{Run, RunState};
 use crate::time::Timestamp;
@@ -40,7 +41,7 @@ use crate::time::Timestamp;
 pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
     let state_timer = match run.state {
         RunState::Pending(Delayed { until } | Absent { until } | Needing { until }) => Some(until),
-        RunState::Pending(Blocked) => run.rate_timer,
+        RunState::Pending(Blocked | Backlog) => run.rate_timer,
         RunState::Lost { .. } => run.child.as_ref().and_then(|child| child.lost_until),
         _ => run.abandoned_gather().and(run.times.ended_at),
     };
@@ -140,6 +141,10 @@ fn process_state_timer(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Ha
         }
         // A rate timer is always computed again, because a clock that was ahead may have set it.
         RunState::Pending(Blocked) if run.rate_timer.is_some() => end_rate_timer(ctx, run)?,
+        RunState::Pending(Backlog) if run.rate_timer.is_some() => {
+            set_rate_timer(ctx, run, None)?;
+            wake_group_key(ctx, run);
+        }
         RunState::Pending(Delayed { .. }) if is_due => {
             let run = close_due_steps(ctx, run)?;
             wake_run(ctx, &run)?;

@@ -18,6 +18,7 @@ use crate::apply::runs::children::{end_of_wait_for_worker, scan_run_ids};
 use crate::apply::runs::rate::{exceeds_rate, next_start};
 use crate::apply::workers::worker::is_drained;
 use crate::error::StorageFault;
+use crate::ids::RunId;
 use crate::limits;
 use crate::plan::WorkerRequirements;
 use crate::run::WaitReason::{Absent, Blocked, Needing, Paused, Ready};
@@ -209,7 +210,7 @@ pub(crate) fn end_rate_timer(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<()
     Ok(())
 }
 
-fn set_rate_timer(
+pub(crate) fn set_rate_timer(
     ctx: &mut ApplyContext<'_>,
     old: &Run,
     rate_timer: Option<Timestamp>,
@@ -232,7 +233,7 @@ fn unblock_runs(
             break;
         };
         let id = decode_run(&key).ok_or_else(|| Table::Groups.invalid_key())?;
-        let old = ctx.listed_run(id)?;
+        let old = first_in_turn(ctx, ctx.listed_run(id)?)?;
         from = key;
 
         let limit = old.policy.group.as_ref().map_or(0, |group| u64::from(group.limit));
@@ -256,4 +257,26 @@ fn unblock_runs(
         ctx.update_run(&old, &new)?;
     }
     Ok(())
+}
+
+/// Returns the run that gets the capacity for which `first` is next in line. The tasks of a group
+/// are served by due time, but the calls of one job [take turns](crate::jobs::lanes).
+fn first_in_turn(ctx: &ApplyContext<'_>, first: Run) -> Result<Run, StorageFault> {
+    if first.call.is_none() {
+        return Ok(first);
+    }
+
+    let task = first.id.task;
+    let priority = first.policy.priority;
+    let queue = first.queue.as_deref().unwrap_or_default();
+    let (from, _) = keys::BlockedCall::with(task).with(priority).with(queue).all();
+    let to = Key::BlockedCall(task, priority, queue, first.turn(), first.id.number).encode();
+    let Some((key, _)) = ctx.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
+        return Ok(first);
+    };
+
+    // Just after an update, some calls of the job may still be in another group.
+    let (.., number) = keys::BlockedCall::parts(&key)?;
+    let earlier = ctx.listed_run(RunId::new(task, number))?;
+    Ok(if earlier.policy.group == first.policy.group { earlier } else { first })
 }

@@ -8,9 +8,10 @@
 use crate::apply::ctx::ApplyContext;
 use crate::apply::index::move_key;
 use crate::error::StorageFault;
+use crate::jobs::group_keys::start_log_name;
 use crate::limits::ITEMS_PER_COMMAND_MAX;
 use crate::run::Run;
-use crate::run::rate::StartLog;
+use crate::run::rate::{Rate, StartLog};
 use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 
@@ -46,11 +47,45 @@ pub(crate) fn exceeds_rate(
     Ok(next_start(ctx, run, reserved)?.is_none_or(|at| at > ctx.now()))
 }
 
-/// Counts a run's start against its group's rate limit. Does nothing if the run has no rate
-/// limit.
+/// Returns how many of `wanted` further runs may start now, after `reserved` others, by the start
+/// log under `key`. If that is not all of them, it also returns the time at which the next one may
+/// start, unless that depends on the reserved runs.
+pub(crate) fn count_allowed_starts(
+    ctx: &ApplyContext<'_>,
+    key: &Key<'_>,
+    rate: Rate,
+    reserved: u64,
+    wanted: u64,
+) -> Result<(u64, Option<Timestamp>), StorageFault> {
+    if wanted == 0 {
+        return Ok((0, None));
+    }
+    if ctx.time_unconfirmed {
+        // Postpone them, for the reason that `next_start` gives.
+        return Ok((0, Some(ctx.now().plus_millis(1))));
+    }
+
+    let mut log: StartLog = ctx.get(key)?.unwrap_or_default();
+    log.advance_to(ctx.now());
+    for allowed in 0..wanted {
+        let next_start = log.next_start(rate, reserved + allowed);
+        if next_start.is_none_or(|at| at > ctx.now()) {
+            return Ok((allowed, next_start));
+        }
+    }
+    Ok((wanted, None))
+}
+
+/// Counts a run's start against the rate limits of its group and of its group key, if it has any.
 pub(crate) fn count_start(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<(), StorageFault> {
-    let Some((group, rate)) = run.rate() else { return Ok(()) };
-    change_start_log(ctx, &run.namespace, group, |log, now| log.add(rate, now))
+    if let Some((group, rate)) = run.rate() {
+        change_start_log(ctx, &run.namespace, group, |log, now| log.add(rate, now))?;
+    }
+    if let Some(rate) = run.group_key_rate() {
+        let name = start_log_name(run.id.task, run.group_key());
+        change_start_log(ctx, &run.namespace, &name, |log, now| log.add(rate, now))?;
+    }
+    Ok(())
 }
 
 /// Blocks the group of `run` for `delay_ms`, so that none of the group's runs can start. Does

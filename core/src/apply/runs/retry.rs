@@ -52,7 +52,7 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     reject_if_dequeued(id.task, &status, "runs of a dequeued task cannot be retried")?;
 
     if run.call.is_some() {
-        if status.is_cancelling_calls() {
+        if status.is_cancelling_calls_of(run.group_key()) {
             let expected = "the calls of its job are being cancelled; retry it afterwards";
             return Err(wrong_run_state(&run, expected).into());
         }

@@ -82,7 +82,9 @@ pub(super) fn start_subtasks(
             new_runs.push((index, run));
         } else {
             call_indexes.push(index);
-            calls.push(inherit_priority(ctx, parent, &new.call)?);
+            let mut call = inherit_priority(ctx, parent, &new.call)?;
+            inherit_group_key(ctx, parent, &mut call)?;
+            calls.push(call);
         }
     }
     let call_ids = enqueue(ctx, &parent.namespace, &calls, &gather.new_jobs)?;
@@ -129,6 +131,36 @@ fn inherit_priority(
         call.options.priority = Some(parent.policy.priority);
     }
     Ok(call)
+}
+
+/// Gives a call the group key of its parent, unless it has one. Otherwise a customer's work would
+/// escape that customer's turns and limits by fanning out.
+fn inherit_group_key(
+    ctx: &ApplyContext<'_>,
+    parent: &Run,
+    call: &mut NewCall,
+) -> Result<(), HandlerError> {
+    let parent_key = parent.group_key();
+    if call.options.group_key.is_none() && !parent_key.is_empty() {
+        call.options.group_key = Some(parent_key.to_owned());
+    }
+    let Some(group_key) = &call.options.group_key else { return Ok(()) };
+
+    let Some(job) = ctx.get::<TaskId>(&Key::Name(&parent.namespace, &call.job))? else {
+        return Ok(());
+    };
+    if !ctx.shared_status(job)?.policy.group_keys.is_ordered {
+        return Ok(());
+    }
+
+    let is_ahead = |run: &Run| run.id.task == job && run.group_key() == group_key;
+    if is_or_descends_from(ctx, parent.id, is_ahead)? {
+        let message = "is that of an ancestor in the same job, which has \
+                       `policy.group_key_ordered`, so each would wait for the other; expected \
+                       another group key";
+        return Err(Rejection::invalid("group_key", message).into());
+    }
+    Ok(())
 }
 
 /// Returns the idempotency key that the attempts of a run get.
@@ -185,8 +217,13 @@ pub(crate) fn is_half_done(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, St
         return Ok(false);
     }
 
-    let parent = ctx.find_run(link.parent)?;
-    Ok(parent.as_ref().is_some_and(can_continue))
+    let Some(parent) = ctx.find_run(link.parent)?.filter(can_continue) else { return Ok(false) };
+
+    // An ended run of a dequeued task cannot be retried. It may stay until its task is deleted,
+    // which in turn waits for the calls of that task.
+    let status = ctx.find_status(parent.id.task)?;
+    let is_dequeued = status.is_none_or(|status| status.state == TaskState::Terminated);
+    Ok(!(is_dequeued && parent.state.is_terminal()))
 }
 
 /// Checks that `parent` may start the task `name`. Without this check, the token of any worker
@@ -235,7 +272,10 @@ pub(crate) fn place_subtask(
         return Err(Rejection::overloaded(message, TASK_FULL_RETRY_AFTER_MS).into());
     }
 
-    if status.policy.overlap != OverlapPolicy::Allow && descends_from_task(ctx, parent, id)? {
+    let is_of_task = |run: &Run| run.id.task == id;
+    if status.policy.overlap != OverlapPolicy::Allow
+        && is_or_descends_from(ctx, parent, is_of_task)?
+    {
         let message = format!("task {id} would wait for itself; set its overlap policy to allow");
         return Err(Rejection::invalid("calls", message).into());
     }
@@ -243,18 +283,18 @@ pub(crate) fn place_subtask(
     Ok(place_run(ctx, id, status, &origin)?)
 }
 
-/// Whether the run `id`, or one of its nearest ancestors, is a run of `task`.
-fn descends_from_task(
+/// Whether the run `id`, or one of its nearest ancestors, is a wanted one.
+fn is_or_descends_from(
     ctx: &ApplyContext<'_>,
     mut id: RunId,
-    task: TaskId,
+    is_wanted: impl Fn(&Run) -> bool,
 ) -> Result<bool, StorageFault> {
     for _ in 0..CHECKED_ANCESTORS_MAX {
-        if id.task == task {
+        let Some(run) = ctx.find_run(id)? else { break };
+        if is_wanted(&run) {
             return Ok(true);
         }
 
-        let Some(run) = ctx.find_run(id)? else { break };
         let subtask_parent = run.subtask.as_ref().map(|link| link.parent);
         let Some(parent) = run.parent().or(subtask_parent) else { break };
         id = parent;

@@ -253,6 +253,8 @@ define_keys! {
     /// priority and due time.
     Blocked(namespace: &'a str, group: &'a str, priority: i8, due: Timestamp, run: RunId)
         in Groups = 2;
+    /// A blocked call, by its rotation and its turn.
+    BlockedCall(task: TaskId, priority: i8, queue: &'a str, turn: u64, number: u64) in Groups = 6;
     /// A downstream task that waits for an upstream task to end.
     Dependent(upstream: TaskId, downstream: TaskId) in Groups = 3;
     /// The recent start times of a rate-limited group's runs, by namespace and group name.
@@ -365,8 +367,8 @@ define_keys! {
     Published(task: TaskId) in Jobs = 2 => Published;
     /// A job for which the leader must propose `Sweep`.
     Sweeping(task: TaskId) in Jobs = 3 => Refresh;
-    /// The counters of a lane in a job's backlog.
-    Lane(task: TaskId, lane: u64) in Jobs = 4 => Lane;
+    /// A lane of a job's backlog. The group key is empty for the calls without one.
+    Lane(task: TaskId, group_key: &'a str, lane: u64) in Jobs = 4 => Lane;
     /// A group of a job's failed calls.
     FailureCause(task: TaskId, id: u32) in Jobs = 5 => FailureCause;
     /// A job's totals for one minute of the day.
@@ -378,11 +380,18 @@ define_keys! {
     HeldAnswers(task: TaskId) in Jobs = 9 => HeldAnswers;
     /// A call, by the id that its caller has given it.
     ExternalId(namespace: &'a str, id: &'a str, run: RunId) in Jobs = 10;
+    /// The lanes of a job that take turns.
+    Rotation(task: TaskId, priority: i8, queue: &'a str) in Jobs = 11 => Rotation;
+    /// The settings of a group key.
+    GroupKey(task: TaskId, group_key: &'a str) in Jobs = 12 => GroupKeySettings;
 
-    /// A call, by job, stage and [position](crate::jobs::CallPosition).
-    JobCall(task: TaskId, stage: CallStage, ended: Timestamp, number: u64) in Calls;
+    /// A call, by job, stage and [position](crate::jobs::CallPosition). A call with a group key has
+    /// a second entry with that key.
+    JobCall(
+        task: TaskId, group_key: Option<&'a str>, stage: CallStage, ended: Timestamp, number: u64
+    ) in Calls;
     /// A call in a lane of its job's backlog, by due time.
-    Backlog(task: TaskId, lane: u64, due: Timestamp, number: u64) in Backlog;
+    Backlog(task: TaskId, group_key: &'a str, lane: u64, due: Timestamp, number: u64) in Backlog;
 
     /// The arguments of a call, if they are too large for the run's record.
     Arguments(run: RunId) in Payloads = 1 => Payload;
@@ -463,7 +472,7 @@ impl<'a> Key<'a> {
         (key(from), end)
     }
 
-    /// Takes the key of a ready or blocked run, and returns a bound that sorts after the keys of
+    /// Takes the key of a blocked run, and returns a bound that sorts after the keys of
     /// all similar runs. Runs are similar if their keys differ only in due time and run id.
     pub fn end_of_similar_runs(key: &[u8]) -> Vec<u8> {
         const SUFFIX_BYTES: usize = TIME_BYTES + RUN_ID_BYTES;
@@ -506,7 +515,7 @@ impl<'a> Key<'a> {
     /// Returns a bound that sorts directly after all ready runs that have the same class and
     /// priority as `position`.
     pub fn end_of_ready_runs_with_priority(position: ReadyPosition) -> Vec<u8> {
-        Key::end_of_similar_runs(&Key::Ready(position).encode())
+        end_of_prefix([encode_part(position.class), encode_part(position.priority)].concat())
     }
 
     /// Returns a key range for the runs that wait for upstream occurrences. `task` narrows the

@@ -36,6 +36,8 @@ pub struct ReadyPosition {
     /// Priority of the run. Higher priorities sort first. A run that yields to other runs, such as
     /// a backfill run, gets a lower priority than any task can have.
     pub priority: i8,
+    /// The [turn](crate::jobs::lanes) of a call, and 0 for other runs.
+    pub turn: u64,
     /// Due time.
     pub due: Timestamp,
     /// Run.
@@ -124,7 +126,35 @@ struct_parts! {
     RunId { task, number }
     AttemptToken { index, position }
     SessionId { 0 }
-    ReadyPosition { class, priority, due, run }
+}
+
+/// The turn is written as its length and its significant bytes. That keeps its order, and nearly
+/// all of these keys short enough to be stored inline.
+impl KeyPart<'_> for ReadyPosition {
+    fn write(self, key: &mut Vec<u8>) {
+        self.class.write(key);
+        self.priority.write(key);
+
+        let zero_bytes = self.turn.leading_zeros() as usize / 8;
+        let turn = &self.turn.to_be_bytes()[zero_bytes..];
+        key.push(turn.len() as u8);
+        key.extend_from_slice(turn);
+
+        self.due.write(key);
+        self.run.write(key);
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        let class = KeyPart::read(bytes)?;
+        let priority = KeyPart::read(bytes)?;
+
+        let length = usize::from(u8::read(bytes)?);
+        let mut turn = [0; 8];
+        turn[8usize.checked_sub(length)?..].copy_from_slice(bytes.split_off(..length)?);
+        let turn = u64::from_be_bytes(turn);
+
+        Some(Self { class, priority, turn, due: KeyPart::read(bytes)?, run: KeyPart::read(bytes)? })
+    }
 }
 
 /// Implements `KeyPart` for `bool` and simple enums by encoding the value's number in one byte.

@@ -6,7 +6,7 @@ fn run_id(task: u64, number: u64) -> RunId {
 }
 
 fn ready_position(class: u64, priority: i8, due: Timestamp, run: RunId) -> ReadyPosition {
-    ReadyPosition { class, priority, due, run }
+    ReadyPosition { class, priority, turn: 0, due, run }
 }
 
 fn ready_key(class: u64, priority: i8, due: Timestamp, run: RunId) -> Key<'static> {

@@ -18,9 +18,11 @@ use sched_core::access::Access;
 use sched_core::history::minute::{MINUTE_MS, start_of_minute};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::jobs::calls::{ALL_POSITIONS, FailureCause, Order, scan_calls};
-use sched_core::jobs::{CallStage, JobMinute, Lane, ReleaseId};
+use sched_core::jobs::histogram::Histogram;
+use sched_core::jobs::lanes::{Lane, LaneId};
+use sched_core::jobs::{CallStage, JobMinute, ReleaseId};
 use sched_core::plan::WorkerRequirements;
-use sched_core::tables::{Key, Table, View, keys, read_record};
+use sched_core::tables::{Key, View, keys, read_record};
 use sched_core::task::{PolicySpec, Task, TaskStatus};
 use sched_core::workers::session::Session;
 use sched_core::{StorageFault, Timestamp};
@@ -32,6 +34,9 @@ use crate::state;
 
 /// Maximum number of lanes that are searched for a job's oldest waiting call.
 const SEARCHED_LANES_MAX: usize = 16;
+
+/// Time over which the percentiles of waits and durations are taken.
+const PERCENTILE_WINDOW_MS: i64 = 60 * MINUTE_MS;
 
 /// Shortest time over which a rate is averaged, so that a single call does not look like a flood.
 const RATE_WINDOW_MS_MIN: i64 = 5000;
@@ -90,7 +95,6 @@ impl JobReader {
             rates.ends = 0;
         } else if let Some(limit) = status.policy.run.rate
             && waiting > 0
-            && has_only_lane_zero(view, id)?
         {
             rates.ends = rates.ends.min(per_minute(limit.starts.into(), limit.window_ms));
         }
@@ -120,6 +124,7 @@ impl JobReader {
             drained_in_ms,
             sweeps: job.sweeps.iter().map(to_wire::sweep).collect(),
             overrides: overrides(access, task, &published),
+            configured_group_keys: job.configured_group_keys,
             ..v1::Job::default()
         }))
     }
@@ -132,12 +137,7 @@ impl JobReader {
         let mut arrived = 0;
         let mut ended = 0;
         for begins in [self.now, self.now.plus_millis(-MINUTE_MS)].map(start_of_minute) {
-            let minute: Option<JobMinute> =
-                read_record(view, &Key::JobMinute(id, JobMinute::slot(begins)))?;
-            // Slots are reused, so the record in this one may be of an older minute.
-            if let Some(minute) = minute
-                && minute.begins == begins
-            {
+            if let Some(minute) = JobMinute::read(view, id, begins)? {
                 since = begins.max(task.created_at);
                 arrived += minute.arrived;
                 ended += minute.finished + minute.failed;
@@ -167,7 +167,7 @@ impl JobReader {
         Ok(rates.ends.saturating_sub(rates.arrivals.min(arrivals_max)))
     }
 
-    /// Adds what lists leave out: the causes of failures, and the minutes of the last day.
+    /// Adds what lists leave out: the causes of failures, percentiles, and the minutes of a day.
     pub(crate) fn add_history(
         &self,
         view: &impl View,
@@ -186,8 +186,17 @@ impl JobReader {
 
         let minutes =
             keys::JobMinute::with(id).values::<JobMinute>(view, JobMinute::KEPT as usize)?;
-        for JobMinute { begins, arrived, finished, failed, ran_ms } in minutes {
-            if self.now.millis_since(begins) < MINUTE_MS * i64::from(JobMinute::KEPT) {
+        let mut waits = Histogram::default();
+        let mut durations = Histogram::default();
+        for minute in minutes {
+            let JobMinute { begins, arrived, finished, failed, ran_ms, .. } = minute;
+            let age_ms = self.now.millis_since(begins);
+            if age_ms < PERCENTILE_WINDOW_MS {
+                waits.merge(&minute.waits);
+                durations.merge(&minute.durations);
+            }
+
+            if age_ms < MINUTE_MS * i64::from(JobMinute::KEPT) {
                 job.minutes.push(v1::JobMinute {
                     begins_unix_ms: begins.as_millis(),
                     arrived,
@@ -198,17 +207,19 @@ impl JobReader {
             }
         }
         job.minutes.sort_by_key(|minute| minute.begins_unix_ms);
+        job.waits = percentiles(&waits);
+        job.durations = percentiles(&durations);
 
         Ok(())
     }
 }
 
-/// Whether the job has no lane but lane 0, in which most calls wait. Only then does the job's rate
-/// limit surely cap the job as a whole. Calls in other lanes may have a separate limit for each
-/// group key.
-fn has_only_lane_zero(view: &impl View, id: TaskId) -> Result<bool, StorageFault> {
-    let (from, to) = keys::Lane::with(id).starting_at(1);
-    Ok(view.scan(Table::Jobs, &from, &to, 1)?.is_empty())
+fn percentiles(histogram: &Histogram) -> Option<v1::Percentiles> {
+    Some(v1::Percentiles {
+        p50_ms: histogram.percentile(50)?,
+        p95_ms: histogram.percentile(95)?,
+        p99_ms: histogram.percentile(99)?,
+    })
 }
 
 fn per_minute(count: u64, within_ms: i64) -> u64 {
@@ -258,14 +269,8 @@ pub(crate) fn oldest_waiting_call(
     }
 
     for (key, lane) in keys::Lane::with(id).records::<Lane>(view, SEARCHED_LANES_MAX)? {
-        let (_, lane_id) = keys::Lane::parts(&key)?;
-        if lane.backlog == 0 {
-            continue;
-        }
-
-        let (from, to) = lane.backlog_range(id, lane_id);
-        for (front, _) in view.scan(Table::Backlog, &from, &to, 1)? {
-            let (.., number) = keys::Backlog::parts(&front)?;
+        let (task, group_key, lane_id) = keys::Lane::parts(&key)?;
+        for (_, number) in lane.scan_backlog(view, LaneId { task, group_key, lane: lane_id }, 1)? {
             if let Some(run) = state::read_run(view, RunId::new(id, number))? {
                 due_times.push(run.due_since());
             }

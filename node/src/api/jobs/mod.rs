@@ -3,6 +3,7 @@
 pub(super) mod answers;
 pub(super) mod enqueue;
 pub(crate) mod figures;
+pub(super) mod group_keys;
 pub(super) mod publish;
 mod schema;
 pub(super) mod steps;

@@ -178,6 +178,8 @@ pub(crate) fn build_runs_request(
         worker: search.worker,
         queue: fields.optional("queue"),
         calls: build_call_filter(fields),
+        external_id: fields.optional("id"),
+        args_text: fields.optional("args"),
         namespace: search.namespace,
         ..Default::default()
     })
@@ -189,6 +191,7 @@ fn build_call_filter(fields: &Fields) -> Option<v1::CallFilter> {
         key: fields.optional("key"),
         error: fields.optional("error"),
         cause: fields.optional("cause"),
+        group_key: fields.optional("group_key"),
     };
     if filter == v1::CallFilter::default() { None } else { Some(filter) }
 }

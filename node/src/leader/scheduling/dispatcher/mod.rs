@@ -222,9 +222,12 @@ fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageF
     let Some(task) = state::read_task_status(view, report.run.task)? else { return Ok(false) };
 
     // If the run is a call with a key, the next call with that key may be waiting for it. If it is
-    // a subtask, its parent is.
+    // a subtask, its parent is. The same holds for a call whose group key has a limit.
     let call = if task.job.is_some() { state::read_run(view, report.run)? } else { None };
-    let is_awaited = call.is_some_and(|call| call.call_key().is_some() || call.subtask.is_some());
+    let is_awaited = call.is_some_and(|call| {
+        let may_hold_back_key = !call.group_key().is_empty() && task.may_limit_group_keys();
+        call.call_key().is_some() || call.subtask.is_some() || may_hold_back_key
+    });
 
     let has_downstream_tasks = task.dependents > 0 || task.is_needed;
     let may_hold_back_runs = !task.deferred.is_empty() || task.policy.run.group.is_some();

@@ -12,8 +12,10 @@
 //!
 //! The next free slot goes to the namespace that holds the fewest slots
 //! ([`crate::shared::shares`]). Within a namespace, runs are ordered by priority and due time. But
-//! the queues and jobs of applications take *turns*: when one of their partitions gets a slot, it
-//! goes behind all runs that are ready at that moment.
+//! the queues and jobs of applications take *turns*: when one of them gets a slot, it goes behind
+//! all runs that are ready at that moment. The partitions that a job has in one queue and
+//! priority form one *line* and share their turn, so that its retries do not undo the turns of its
+//! group keys.
 //!
 //! What happens to the first run of a partition depends on the workers that match it:
 //!
@@ -24,14 +26,16 @@
 //!   prefetch no later runs, because those would overtake it.
 
 use std::cmp::Reverse;
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 
 use sched_core::command::AssignItem;
+use sched_core::hash::identity_hash;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::WorkerRequirements;
-use sched_core::run::PARENT_CLASS;
 use sched_core::run::queue::is_application_queue;
+use sched_core::run::{PARENT_CLASS, Run};
 use sched_core::tables::{Key, LastRead, ReadyPosition, Table, View, keys};
 use sched_core::task::TaskStatus;
 use sched_core::{StorageFault, Timestamp};
@@ -61,14 +65,15 @@ impl PartitionId {
     }
 
     /// Returns the position of a sort key within this partition.
-    fn position(self, SortKey { due, run }: SortKey) -> ReadyPosition {
-        ReadyPosition { class: self.class, priority: self.priority, due, run }
+    fn position(self, SortKey { turn, due, run }: SortKey) -> ReadyPosition {
+        ReadyPosition { class: self.class, priority: self.priority, turn, due, run }
     }
 }
 
-/// Orders the runs within a partition: by due time, then by run id.
+/// Orders the runs within a partition: by the turn of a call, then by due time and run id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SortKey {
+    turn: u64,
     due: Timestamp,
     run: RunId,
 }
@@ -76,22 +81,22 @@ struct SortKey {
 impl SortKey {
     /// Returns the key that directly follows this key.
     fn successor(self) -> Self {
-        Self { due: self.due, run: RunId::new(self.run.task, self.run.number + 1) }
+        Self { run: RunId::new(self.run.task, self.run.number + 1), ..self }
     }
 }
 
 /// A key that sorts after all runs. It marks the end of a partition: as the last item of a page, it
 /// means that no page follows, and as a head, that the partition is empty.
 const SORT_KEY_MAX: SortKey =
-    SortKey { due: Timestamp::MAX, run: RunId::new(TaskId(u64::MAX), u64::MAX) };
+    SortKey { turn: u64::MAX, due: Timestamp::MAX, run: RunId::new(TaskId(u64::MAX), u64::MAX) };
 
-/// Where a partition stands in line after it got a slot. It ranks as if its first run were due at
+/// Where a line stands after it got a slot. It ranks as if its first run were due at
 /// `latest_due`, which puts it behind the runs that were ready at that moment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Turn {
     /// The latest due time that was known at the turn.
     latest_due: Timestamp,
-    /// Orders the turns that have the same `latest_due`. It is 0 for a partition without a turn.
+    /// Orders the turns that have the same `latest_due`. It is 0 before a line's first turn.
     serial_number: u64,
 }
 
@@ -103,8 +108,14 @@ struct ReadyListPartition {
     head: SortKey,
     /// What the runs in this partition require of a worker; `None` until one of the runs is read.
     demands: Option<WorkerRequirements>,
-    /// The last turn, if the partition belongs to an application queue and has had one.
-    turn: Option<Turn>,
+    /// The id of its line, once it is known to belong to an application queue.
+    line: Option<u64>,
+}
+
+/// Partitions that take their turns together.
+struct Line {
+    last_turn: Turn,
+    partition_count: usize,
 }
 
 /// A run with a reserved slot.
@@ -116,7 +127,7 @@ pub(super) struct PlannedAssignment {
 /// Orders the partitions within a namespace: by priority, then by last turn or else the due time of
 /// the first run (earliest first), then by class. The partition with the greatest rank is served
 /// first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct PartitionRank {
     priority: i8,
     turn: Reverse<Turn>,
@@ -142,15 +153,7 @@ struct Candidates {
 }
 
 impl Candidates {
-    fn push(&mut self, id: PartitionId, part: &ReadyListPartition) {
-        let turn = part.turn.unwrap_or(Turn { latest_due: part.head.due, serial_number: 0 });
-        let rank = PartitionRank {
-            priority: id.priority,
-            turn: Reverse(turn),
-            head: Reverse(part.head),
-            class: id.class,
-        };
-
+    fn push(&mut self, rank: PartitionRank, part: &ReadyListPartition) {
         let namespace =
             part.demands.as_ref().map(|demands| QuotaKey::from_name(&demands.namespace));
         let ranks = self.parts.entry(namespace).or_insert_with(|| {
@@ -161,7 +164,7 @@ impl Candidates {
     }
 
     /// Removes and returns the best partition of the namespace that gets the next slot.
-    fn pop(&mut self, slots: &Slots<'_>) -> Option<PartitionId> {
+    fn pop(&mut self, slots: &Slots<'_>) -> Option<PartitionRank> {
         loop {
             let (stored_standing, namespace) = *self.order.first()?;
 
@@ -178,7 +181,7 @@ impl Candidates {
             }
 
             if let Some(rank) = self.parts.get_mut(&namespace).and_then(BinaryHeap::pop) {
-                return Some(rank.partition_id());
+                return Some(rank);
             }
 
             // This namespace has no partitions left.
@@ -227,6 +230,9 @@ pub(super) struct ReadyList {
     /// of these partitions as there are workers.
     by_worker: BTreeMap<String, BTreeSet<PartitionId>>,
 
+    /// The lines of the partitions, by id.
+    lines: HashMap<u64, Line>,
+
     /// Partitions to examine in the next batch, because their first run may fit a free slot.
     changed: BTreeSet<PartitionId>,
     /// Partitions whose first run must wait for a free slot, because that run cannot be prefetched
@@ -270,9 +276,9 @@ impl ReadyList {
         }
 
         let id = PartitionId::of(place);
-        let head = SortKey { due: place.due, run: place.run };
+        let head = SortKey { turn: place.turn, due: place.due, run: place.run };
         let part =
-            self.parts.entry(id).or_insert(ReadyListPartition { head, demands: None, turn: None });
+            self.parts.entry(id).or_insert(ReadyListPartition { head, demands: None, line: None });
         part.head = part.head.min(head);
 
         self.latest_turn.latest_due = self.latest_turn.latest_due.max(place.due);
@@ -352,14 +358,23 @@ impl ReadyList {
         let mut candidates = Candidates::default();
         for id in std::mem::take(&mut self.changed) {
             if let Some(part) = self.parts.get(&id) {
-                candidates.push(id, part);
+                candidates.push(self.rank(id, part), part);
             }
         }
 
         let mut plan = BatchPlan::default();
         while plan.has_space()
-            && let Some(id) = candidates.pop(slots)
+            && let Some(rank) = candidates.pop(slots)
         {
+            // Another partition of its line may have had a turn since this one was ranked.
+            let id = rank.partition_id();
+            if let Some(part) = self.parts.get(&id)
+                && self.rank(id, part) != rank
+            {
+                candidates.push(self.rank(id, part), part);
+                continue;
+            }
+
             let outcome = self.plan_step(view, slots, id, &mut plan)?;
             if outcome == StepOutcome::Blocked {
                 continue;
@@ -369,7 +384,7 @@ impl ReadyList {
             match self.parts.get(&id) {
                 Some(part) if part.head != SORT_KEY_MAX => {
                     self.latest_turn.latest_due = self.latest_turn.latest_due.max(part.head.due);
-                    candidates.push(id, part);
+                    candidates.push(self.rank(id, part), part);
                 }
                 _ => self.remove_partition(id),
             }
@@ -381,6 +396,19 @@ impl ReadyList {
         self.has_hit_limit = !self.changed.is_empty();
 
         Ok(plan.assignments)
+    }
+
+    fn rank(&self, id: PartitionId, part: &ReadyListPartition) -> PartitionRank {
+        let turn = match part.line.and_then(|line| self.lines.get(&line)) {
+            Some(line) => line.last_turn,
+            None => Turn { latest_due: part.head.due, serial_number: 0 },
+        };
+        PartitionRank {
+            priority: id.priority,
+            turn: Reverse(turn),
+            head: Reverse(part.head),
+            class: id.class,
+        }
     }
 
     /// Reserves a slot for the first run of a partition. If that run is not known yet, it reads the
@@ -447,8 +475,9 @@ impl ReadyList {
         plan.assignments.push(PlannedAssignment { item, place });
 
         self.latest_turn.serial_number += 1;
-        let takes_turns = demands.queue.as_deref().is_some_and(is_application_queue);
-        part.turn = takes_turns.then_some(self.latest_turn);
+        if let Some(line) = part.line.and_then(|line| self.lines.get_mut(&line)) {
+            line.last_turn = self.latest_turn;
+        }
         Ok(StepOutcome::Advanced)
     }
 
@@ -480,8 +509,8 @@ impl ReadyList {
         let from = Key::Ready(id.position(part.head)).encode();
         let to = Key::Ready(id.position(SORT_KEY_MAX)).encode();
         for (key, _) in view.scan(Table::Ready, &from, &to, ENTRIES_PER_PARTITION_READ)? {
-            let ReadyPosition { due, run, .. } = keys::Ready::parts(&key)?;
-            page.push_back(SortKey { due, run });
+            let ReadyPosition { turn, due, run, .. } = keys::Ready::parts(&key)?;
+            page.push_back(SortKey { turn, due, run });
         }
         part.head = page.front().copied().unwrap_or(SORT_KEY_MAX);
         if page.len() < ENTRIES_PER_PARTITION_READ {
@@ -501,6 +530,15 @@ impl ReadyList {
             };
             parts.or_default().insert(id);
             part.demands = Some(WorkerRequirements::from_run(&run));
+
+            if part.line.is_none()
+                && let Some(line) = line_of(&run, id)
+            {
+                let last_turn = Turn { latest_due: part.head.due, serial_number: 0 };
+                let new_line = Line { last_turn, partition_count: 0 };
+                self.lines.entry(line).or_insert(new_line).partition_count += 1;
+                part.line = Some(line);
+            }
         }
 
         Ok(page)
@@ -543,8 +581,26 @@ impl ReadyList {
 
     fn remove_partition(&mut self, id: PartitionId) {
         self.forget_worker_requirements(id);
-        self.parts.remove(&id);
+
+        if let Some(line) = self.parts.remove(&id).and_then(|part| part.line)
+            && let Entry::Occupied(mut line) = self.lines.entry(line)
+        {
+            line.get_mut().partition_count -= 1;
+            if line.get().partition_count == 0 {
+                line.remove();
+            }
+        }
     }
+}
+
+/// Returns the id of the line in which the partition of a run takes turns, if it does.
+fn line_of(run: &Run, partition: PartitionId) -> Option<u64> {
+    let queue = run.queue.as_deref().filter(|queue| is_application_queue(queue))?;
+    let key = match run.releases {
+        Some(_) => Key::Rotation(run.id.task, partition.priority, queue),
+        None => Key::Ready(partition.position(SORT_KEY_MAX)),
+    };
+    Some(identity_hash(&key.encode()))
 }
 
 #[cfg(test)]
