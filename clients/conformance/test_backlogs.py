@@ -177,10 +177,9 @@ def test_backlog_does_not_hold_up_a_job_of_another_queue(
 
 
 @pytest.mark.in_turns("language")
-def test_rate_and_concurrency_count_for_each_group_key(app: Application) -> None:
-    app.start_worker(
-        slots=3, options={"mark": {"rate": "1/1h"}, "hold": {"concurrency": 1}}
-    )
+def test_each_group_key_has_limits_of_its_own(app: Application) -> None:
+    options = {"mark": {"group_key_rate": "1/1h"}, "hold": {"group_key_concurrency": 1}}
+    app.start_worker(slots=3, options=options)
 
     for job in ("mark", "hold"):
         _, second, _ = (
@@ -190,6 +189,25 @@ def test_rate_and_concurrency_count_for_each_group_key(app: Application) -> None
         app.wait_for_event(f"start {job}-ann")
         app.wait_for_event(f"start {job}-bob")
         assert app.run(second)["attempts"] == 0
+
+
+@pytest.mark.parametrize("prefetch", [0, 30])
+@pytest.mark.in_turns("prefetch")
+def test_backlog_of_one_group_key_does_not_hold_up_another(
+    app: Application, proxy: FaultProxy, prefetch: int
+) -> None:
+    app.start_worker(proxy.address, prefetch=prefetch)
+    app.hold("a")
+    flood = [
+        app.client.enqueue("mark", {"tag": "flood"}, group_key="ann") for _ in range(40)
+    ]
+    if prefetch:
+        wait_until_held(proxy, flood[0])
+    small = app.client.enqueue("mark", {"tag": "small"}, group_key="bob")
+
+    app.release("a")
+    app.wait_for_end(small)
+    assert app.events().index("start small") <= 4 + prefetch
 
 
 def test_calls_over_the_quota_are_refused_until_there_is_space(

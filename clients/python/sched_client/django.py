@@ -171,6 +171,15 @@ class Task(DjangoTask):
     concurrency: int | None = None
     """Maximum number of runs at once in the whole cluster. Default: no limit."""
 
+    group_key_rate: str | None = None
+    """Like ``rate``, for each ``group_key``. Both hold at once. Default: no limit."""
+
+    group_key_concurrency: int | None = None
+    """Like ``concurrency``, for each ``group_key``. Default: no limit."""
+
+    group_key_ordered: bool | None = None
+    """Whether the calls of each ``group_key`` run one by one, in strict order."""
+
     cron: str | None = None
     """A cron expression that makes the task periodic. It excludes ``every``."""
 

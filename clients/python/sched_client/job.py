@@ -119,6 +119,18 @@ class JobOptions(TypedDict, total=False):
     concurrency: int
     """Maximum number of runs at once in the whole cluster. Default: no limit."""
 
+    group_key_rate: str
+    """Like ``rate``, for each ``group_key``. Both hold at once. Default: no limit."""
+
+    group_key_concurrency: int
+    """Like ``concurrency``, for each ``group_key``. Default: no limit."""
+
+    group_key_ordered: bool
+    """Whether the calls of each ``group_key`` run one by one, in strict order.
+
+    No call then passes an earlier one that waits for its next try. Default: ``False``.
+    """
+
     priority: int
     """From -100 to 100; higher starts first. Default: 0."""
 
@@ -172,10 +184,10 @@ class CallOptions(TypedDict, total=False):
     max_wait: Duration
     """How long ``"replace"`` can postpone the call. Default: ten times ``delay``."""
 
-    group_key: str | int | UUID
-    """The job's ``rate`` and ``concurrency`` count separately for each value.
+    group_key: str | int | UUID | None
+    """Whose work the call is, such as the id of a customer. Default: ``None``, no key.
 
-    An example is the id of a customer.
+    The group keys of a job take turns, and each can be limited, paused and cancelled.
     """
 
     queue: str
@@ -858,6 +870,9 @@ def _timeout_seconds(timeout: Duration | None) -> float | None:
 
 def _encode_option(name: str, value: Any) -> Any:
     """Checks one of the ``CallOptions``, and returns its value in a call's document."""
+    if name == "group_key" and value is None:
+        return None
+
     if name in ("key", "group_key", "external_id"):
         if not isinstance(value, (str, int, UUID)):
             raise TypeError(f"{name}: {value!r}; expected a text, an integer or a UUID")

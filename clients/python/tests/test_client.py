@@ -215,6 +215,7 @@ def test_a_call_has_only_its_own_options_and_the_namespace_of_the_client(
         name="f",
         queue="slow",
         concurrency=2,
+        group_key_rate="3/m",
         time_limit=timedelta(minutes=2),
         priority=1,
     )(lambda: None)
@@ -239,9 +240,13 @@ def test_a_call_has_only_its_own_options_and_the_namespace_of_the_client(
         "2037-03-01T09"
     )
 
+    without_key = job.options(group_key=None).enqueue()
+    assert "group_key" not in client.get_run(without_key.id).call
+
     assert job.prepare().document == {"job": "options.f", "args": {}}
     assert internals_of(job).describe()["task"]["policy"] == {
-        "group": "options.f:2",
+        "concurrency": 2,
+        "group_key_rate": "3/m",
         "time_limit": "120000ms",
         "priority": 1,
     }

@@ -132,6 +132,28 @@ export interface JobOptions {
   concurrency?: number;
 
   /**
+   * Like `rate`, for the calls of each `groupKey`. Both hold at once.
+   *
+   * @defaultValue No limit.
+   */
+  groupKeyRate?: string;
+
+  /**
+   * Like `concurrency`, for the calls of each `groupKey`. Both hold at once.
+   *
+   * @defaultValue No limit.
+   */
+  groupKeyConcurrency?: number;
+
+  /**
+   * Whether the calls of each `groupKey` run one by one, in strict order. No call then passes an
+   * earlier one that waits for its next try.
+   *
+   * @defaultValue `false`
+   */
+  groupKeyOrdered?: boolean;
+
+  /**
    * A cron expression that makes the job periodic, such as `"0 3 * * *"`. Periodic runs get no
    * argument.
    */
@@ -201,10 +223,10 @@ export interface EnqueueOptions {
   tries?: number;
 
   /**
-   * The job's `rate` and `concurrency` count separately for each group key, such as the id of a
-   * customer. It has 1 to 256 bytes.
+   * Whose work the call is, such as the id of a customer, with 1 to 256 bytes. The group keys of a
+   * job take turns, and each can be limited, paused and cancelled. `null` means no key.
    */
-  groupKey?: string;
+  groupKey?: string | null;
 
   /**
    * Deduplication key, with 1 to 256 bytes. For each job and key, at most one call waits in the
@@ -250,6 +272,9 @@ const JOB_OPTIONS = [
   "priority",
   "rate",
   "concurrency",
+  "groupKeyRate",
+  "groupKeyConcurrency",
+  "groupKeyOrdered",
   "policy",
 ] as const;
 
@@ -488,10 +513,11 @@ export class Job<Args, Result> {
       throw new TypeError(`${this.name}: ifExists needs a key`);
     }
 
-    // Reject objects and `null` as keys. Different objects convert to the same string, so unrelated
-    // calls would share a key.
-    for (const name of ["key", "groupKey"] as const) {
-      if (typeof options[name] === "object") {
+    // Reject objects as keys. Different objects convert to the same string, so unrelated calls would
+    // share a key.
+    const keys = { key: options.key, groupKey: options.groupKey ?? undefined };
+    for (const [name, key] of Object.entries(keys)) {
+      if (typeof key === "object") {
         throw new TypeError(`${this.name}: ${name}: expected a text`);
       }
     }
@@ -591,7 +617,7 @@ export class Job<Args, Result> {
   /** @internal Returns the task that workers publish for this job. */
   toTask(): TaskDocument {
     const { options } = this;
-    const { cron, every, tz, concurrency } = options;
+    const { cron, every, tz } = options;
     const isPeriodic = cron !== undefined || every !== undefined;
 
     return {
@@ -604,8 +630,11 @@ export class Job<Args, Result> {
         time_limit: toText(options.timeLimit),
         lease: toText(options.lease),
         priority: options.priority,
-        group: concurrency === undefined ? undefined : `${this.taskName}:${concurrency}`,
         rate: options.rate,
+        concurrency: options.concurrency,
+        group_key_rate: options.groupKeyRate,
+        group_key_concurrency: options.groupKeyConcurrency,
+        group_key_ordered: options.groupKeyOrdered,
         ...options.policy,
       },
     };
@@ -647,6 +676,23 @@ export class Call<Result = unknown> {
     readonly options: EnqueueOptions,
   ) {
     this.#app = app;
+  }
+
+  /**
+   * Enqueues the call, as {@link Job.enqueue} does, and with the same errors.
+   *
+   * @returns The handle of the call, or of the existing call with the same key.
+   *
+   * @example
+   * ```ts
+   * const invoice = app.job("invoice", (order: number) => `sent invoice ${order}`);
+   *
+   * const handle = await invoice.prepare(42, { priority: 10 }).enqueue();
+   * console.log(await handle.result()); // sent invoice 42
+   * ```
+   */
+  enqueue(): Promise<Handle<Result>> {
+    return this.job.enqueue(this.args as never, this.options);
   }
 
   /**

@@ -32,12 +32,11 @@ function mark({ tag }) {
 /** Defines a job, with the further options that the test has set. */
 function define(name, ...rest) {
   const handler = rest.pop();
-  const { time_limit, progress_timeout, ...further } = options?.[name] ?? {};
-  return app.job(
-    name,
-    { ...rest[0], ...further, timeLimit: time_limit, progressTimeout: progress_timeout },
-    handler,
-  );
+  const further = Object.entries(options?.[name] ?? {}).map(([option, value]) => [
+    option.replace(/_(.)/g, (_, letter) => letter.toUpperCase()),
+    value,
+  ]);
+  return app.job(name, { ...rest[0], ...Object.fromEntries(further) }, handler);
 }
 
 /** Runs one operation of the job `steps`. */

@@ -198,11 +198,14 @@ test("every option of a job reaches the node, with the context of schedcli login
     priority: 6,
     rate: "7/s",
     concurrency: 8,
+    groupKeyRate: "10/s",
+    groupKeyConcurrency: 1,
+    groupKeyOrdered: true,
   };
   const served = new App("options", connection);
   served.job("all", { ...limits, queue: "other", lease: "9m" }, () => {});
   startWorker(t, served);
-  await (await app.declare("all").enqueue()).result();
+  await (await app.declare("all").prepare(undefined, { groupKey: null }).enqueue()).result();
 
   const { action, policy } = (await app.request("GET", "/tasks/options.all")).document;
   assert.deepEqual(action, { queue: "other", job: true, progress_timeout: "5s" });
@@ -212,7 +215,10 @@ test("every option of a job reaches the node, with the context of schedcli login
     time_limit: "4m",
     priority: 6,
     rate: "7/s",
-    group: "options.all:8",
+    concurrency: 8,
+    group_key_rate: "10/s",
+    group_key_concurrency: 1,
+    group_key_ordered: true,
     lease: "9m",
   });
 });

@@ -16,6 +16,15 @@ from .encoding import (
 )
 from .version import hash_code
 
+#: The options that limit the calls of a job. Each is a policy of the same name.
+LIMITS = (
+    "rate",
+    "concurrency",
+    "group_key_rate",
+    "group_key_concurrency",
+    "group_key_ordered",
+)
+
 
 class JobDefinition:
     """The internals of a ``Job``, which its copies from ``Job.options`` share."""
@@ -68,10 +77,7 @@ class JobDefinition:
 
     def _build_policy(self, options: Mapping[str, Any]) -> dict[str, Any]:
         durations = ["retry_delay", "time_limit", "lease"]
-        policy = _pick(options, "tries", "rate", "priority", durations=durations)
-        if "concurrency" in options:
-            policy["group"] = f"{self.task_name}:{options['concurrency']}"
-
+        policy = _pick(options, "tries", "priority", *LIMITS, durations=durations)
         policy.update(options.get("policy", {}))
         return policy
 

@@ -74,7 +74,7 @@ const WORKER_OPTIONS = [
 /** Options of `app.work`. */
 export interface WorkerOptions {
   /**
-   * Maximum number of handlers that run at once, from 1 to 1,000. They share one event loop.
+   * Maximum number of handlers that run at once, from 1 to 10,000. They share one event loop.
    *
    * @defaultValue `10`
    */
@@ -635,7 +635,7 @@ function readOptions(
     name: options.name ?? `${hostname()}-${randomBytes(4).toString("hex")}`,
     queues: [...new Set(queues)],
     labels,
-    slots: checkInteger("slots", slots, 1, 1000),
+    slots: checkInteger("slots", slots, 1, 10_000),
     prefetch: prefetch === undefined ? undefined : checkInteger("prefetch", prefetch, 0, 1000),
     graceMs: toMilliseconds("grace", grace),
     onStuck,

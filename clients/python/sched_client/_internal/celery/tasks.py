@@ -50,7 +50,7 @@ from ...errors import WrongArguments
 from ...job import Job, JobOptions
 from ..access import internals_of
 from ..attempt import AttemptState, current_attempt
-from ..definition import JobDefinition
+from ..definition import LIMITS, JobDefinition
 from ..encoding import to_json
 from ..failures import Discard, describe_error
 from ..process.messages import ALARM_SIGNAL, CeleryFlags
@@ -66,7 +66,7 @@ ENVELOPE_BYTES_MAX = 12 * 1024
 #: cluster must be nearly sure of its worker's death before Celery hears of a failure.
 AT_MOST_ONCE_LEASE = "2m"
 #: The options of a job that Celery has no word for.
-_JOB_OPTIONS = ("concurrency", "rate", "lease", "progress_timeout", "policy")
+_JOB_OPTIONS = (*LIMITS, "lease", "progress_timeout", "policy")
 
 _log = logging.getLogger("celery.worker.strategy")
 
