@@ -137,6 +137,11 @@ fn job_is_paused_slowed_and_retried_by_cause_after_a_bad_deployment() {
 }
 
 #[test]
+fn flooding_customer_is_found_slowed_and_cancelled_while_the_others_go_on() {
+    run_browser_test(1, SHORT_TIMEOUT, "customers.mjs");
+}
+
+#[test]
 fn steps_are_answered_and_repeated_and_appear_promptly() {
     run_browser_test(1, SHORT_TIMEOUT, "steps.mjs");
 }

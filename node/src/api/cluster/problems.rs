@@ -177,7 +177,7 @@ fn problem_to_wire(view: &impl View, problem: Problem) -> Result<v1::Problem, St
         output: report.last_lines(),
         since_unix_ms: Some(since.as_millis()),
         task: report.task.map(|task| task.0),
-        can_retry: cause.is_none() && has_failed_run,
+        can_retry: has_failed_run,
         cause,
         step,
         run: run.map(|run| to_wire::run_id(run.id)),

@@ -62,6 +62,10 @@ const TYPED_CONFIRMATION_THRESHOLD: usize = 10;
 /// Maximum number of skipped items that the result page lists.
 const SKIPPED_ITEMS_LISTED_MAX: usize = 50;
 
+/// The fields of a form that say what an action does.
+const INPUT_FIELDS: [&str; 10] =
+    ["do", "value", "rate", "from", "to", "until", "note", "group_key", "weight", "concurrency"];
+
 /// The pages to which a form may return.
 const RETURN_PAGES: [&str; 8] =
     ["now", "tasks", "runs", "jobs", "timeline", "workers", "channels", "cluster"];
@@ -86,6 +90,12 @@ enum ActionKind {
     Wake,
     /// Overrides the rate of a job. A form without a rate ends the override.
     Rate,
+    /// Pauses or resumes the group key that the form names.
+    PauseKey {
+        is_paused: bool,
+    },
+    /// Sets the weight and the limits of that key. An empty field unsets its setting.
+    LimitKey,
     Drain,
     Undrain,
     Start,
@@ -143,7 +153,7 @@ impl ActionSpec {
     }
 }
 
-const ACTION_SPECS: [ActionSpec; 24] = [
+const ACTION_SPECS: [ActionSpec; 28] = [
     spec(ActionKind::Run, "run", Task, "started"),
     spec(ActionKind::Pause, "pause", Task, "paused"),
     spec(ActionKind::Resume, "resume", Task, "resumed"),
@@ -188,7 +198,14 @@ const ACTION_SPECS: [ActionSpec; 24] = [
         "Cancel all calls of",
         "Calls that wait, are due later or run are ended. New calls still run.",
     ),
+    spec(ActionKind::Calls(CallChange::Cancel), "cancel-key", Task, "cancelled").confirm(
+        "Cancel one group key's calls of",
+        "Its calls that wait, are due later or run are ended. Other keys and new calls still run.",
+    ),
     spec(ActionKind::Rate, "rate", Task, "rate saved"),
+    spec(ActionKind::PauseKey { is_paused: true }, "pause-key", Task, "paused"),
+    spec(ActionKind::PauseKey { is_paused: false }, "resume-key", Task, "resumed"),
+    spec(ActionKind::LimitKey, "limit-key", Task, "limits saved"),
     spec(ActionKind::Dismiss, "dismiss", ActionTargetKind::Problem, "dismissed"),
     spec(ActionKind::RetryQueue, "retry-queue", Queue, "retried"),
     spec(ActionKind::DismissQueue, "dismiss-queue", Queue, "dismissed").confirm(
@@ -421,8 +438,7 @@ impl Action {
 
         // The request key includes the user's input, because other input from the same page must
         // not count as a repeat. The field `do` holds the cause or step.
-        let input = ["do", "value", "rate", "from", "to", "until", "note"]
-            .map(|field| self.fields.get(field));
+        let input = INPUT_FIELDS.map(|field| self.fields.get(field));
         let key = self.key.request_key_for(&format!("{name} {item} {input:?}"));
 
         let action = ItemAction { request, fields: &self.fields, item, done };
@@ -437,6 +453,8 @@ impl Action {
             ActionKind::Answer => action.answer_step(key).await,
             ActionKind::Wake => action.end_sleep(key).await,
             ActionKind::Rate => action.override_rate(key).await,
+            ActionKind::PauseKey { is_paused } => action.pause_group_key(key, is_paused).await,
+            ActionKind::LimitKey => action.limit_group_key(key).await,
             ActionKind::Dismiss => action.dismiss_problem(key).await,
             ActionKind::RetryQueue | ActionKind::DismissQueue => {
                 let retry = kind == ActionKind::RetryQueue;
@@ -549,11 +567,13 @@ impl ItemAction<'_> {
     ) -> Result<String, HttpError> {
         // The button can name a cause, as in `retry-calls 42 CAUSE`.
         let cause = button_detail(self.fields).map(str::to_owned);
+        // An empty key goes to the node, which refuses it. Leaving it out would select all calls.
+        let group_key = self.fields.get_all("group_key").next().map(str::to_owned);
         let change_calls = v1::ChangeCallsRequest {
             request: key,
             task: self.task(),
             change: change.into(),
-            filter: Some(v1::CallFilter { cause, ..Default::default() }),
+            filter: Some(v1::CallFilter { cause, group_key, ..Default::default() }),
             from: None,
         };
         let sweep = self.request.send(change_calls).await?;
@@ -623,6 +643,41 @@ impl ItemAction<'_> {
         Ok(self.done_message(name.as_deref()))
     }
 
+    async fn pause_group_key(
+        &self,
+        key: Option<RequestKey>,
+        is_paused: bool,
+    ) -> Result<String, HttpError> {
+        let change = v1::UpdateGroupKeyRequest { paused: Some(is_paused), ..Default::default() };
+        self.update_group_key(key, change).await
+    }
+
+    async fn limit_group_key(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let settings = ["weight", "concurrency", "rate"];
+        let empty_fields = settings.into_iter().filter(|name| !self.fields.has(name));
+
+        let change = v1::UpdateGroupKeyRequest {
+            weight: self.number_field("weight")?,
+            concurrency: self.number_field("concurrency")?,
+            rate: self.fields.optional("rate"),
+            unset: empty_fields.map(str::to_owned).collect(),
+            ..Default::default()
+        };
+        self.update_group_key(key, change).await
+    }
+
+    async fn update_group_key(
+        &self,
+        key: Option<RequestKey>,
+        change: v1::UpdateGroupKeyRequest,
+    ) -> Result<String, HttpError> {
+        let group_key = self.fields.get("group_key").to_owned();
+        let update =
+            v1::UpdateGroupKeyRequest { request: key, task: self.task(), group_key, ..change };
+        let reply = self.request.send(update).await?;
+        Ok(self.done_message(Some(&reply.group_key)))
+    }
+
     async fn dismiss_problem(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
         let (namespace, id) = split_pair(self.item);
         self.request.send(v1::DismissProblemRequest { request: key, namespace, id }).await?;
@@ -672,6 +727,13 @@ impl ItemAction<'_> {
     /// the id 0, which no task has.
     fn task(&self) -> Option<v1::TaskRef> {
         task_ref_by_id(self.item.parse().unwrap_or(0))
+    }
+
+    /// Reads a whole number from a field of the form.
+    fn number_field(&self, field: &str) -> Result<Option<u32>, HttpError> {
+        let malformed =
+            |_| HttpError::malformed(field, format!("{field}: expected a whole number"));
+        self.fields.optional(field).map(|text| text.parse().map_err(malformed)).transpose()
     }
 
     /// Reads a time from a field of the form.
@@ -805,6 +867,8 @@ async fn show_confirmation(
         ([item], Task) => match request.fetch_task(item).await.unwrap_or_default().task {
             Some(task) => {
                 lines.extend(describe_chosen_cause(&task, &action.fields));
+                let group_key = action.fields.optional("group_key");
+                lines.extend(group_key.map(|name| format!("The group key is {name}.")));
                 task_name(&task)
             }
             None => format!("task {item}"),

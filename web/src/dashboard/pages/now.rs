@@ -189,11 +189,15 @@ fn build_sections(
 
 /// Returns a problem's text and advice, with times in the viewer's zone.
 fn describe_problem(request: &PageRequest, problem: &v1::Problem) -> String {
-    let text = rewrite_instants(&problem.text, |at| request.clock.format_short(at.as_millis()));
+    let text = localize_times(request, &problem.text);
     match problem.advice.as_str() {
         "" => text,
         advice => format!("{}. What to do: {advice}.", text.trim_end_matches('.')),
     }
+}
+
+fn localize_times(request: &PageRequest, text: &str) -> String {
+    rewrite_instants(text, |at| request.clock.format_short(at.as_millis()))
 }
 
 impl Row {
@@ -253,14 +257,25 @@ impl Row {
         let can_retry =
             problem.can_retry && problem.cause.is_none() && request.is_allowed(ApiMethod::Retry);
 
+        // The advice for failed calls is the command that their button replaces.
+        let has_retry_button = problem.cause.is_some()
+            && problem.can_retry
+            && request.is_allowed(ApiMethod::ChangeCalls);
+        let text = if has_retry_button {
+            localize_times(request, &problem.text)
+        } else {
+            describe_problem(request, problem)
+        };
+        let new_line = if problem.text.contains(last_line) { "" } else { last_line };
+
         Self {
             id,
             name: problem.name.clone(),
             namespace,
             link,
             since: since.unwrap_or_default(),
-            text: describe_problem(request, problem),
-            last_line: shortened_to(last_line, LAST_LINE_CHARS_MAX),
+            text,
+            last_line: shortened_to(new_line, LAST_LINE_CHARS_MAX),
             can_retry,
             actions,
         }

@@ -42,7 +42,7 @@ const RUNS_UNDER_WAY_MAX: usize = 2;
 
 /// Fields of the task definition that are shown beside the task's action, as pairs of label and
 /// field name.
-const SHOWN_FIELDS: [(&str, &str); 8] = [
+const SHOWN_FIELDS: [(&str, &str); 12] = [
     ("Owner", name::OWNER),
     ("User", name::ACTION_USER),
     ("Worker", "policy.require"),
@@ -50,8 +50,15 @@ const SHOWN_FIELDS: [(&str, &str); 8] = [
     ("Time limit", "policy.time_limit"),
     ("Group", "policy.group"),
     ("Rate", "policy.rate"),
+    ("At once", "policy.concurrency"),
+    ("At once for each key", "policy.group_key_concurrency"),
+    ("Rate for each key", "policy.group_key_rate"),
+    ("Strict order for each key", "policy.group_key_ordered"),
     ("Notifies", "policy.notify"),
 ];
+
+/// Maximum number of group keys on the page of a job.
+const GROUP_KEYS_MAX: u32 = 10;
 
 /// Number of future occurrences to list.
 const UPCOMING_LISTED_MAX: usize = 5;
@@ -72,6 +79,12 @@ struct Page {
     query: Fields,
     /// Link to the next page of a job's calls.
     more: Html,
+    /// Whether the node has stopped its search before it had filled the page.
+    is_search_unfinished: bool,
+    may_search_arguments: bool,
+    group_keys: v1::ListGroupKeysReply,
+    /// The time of the page, in Unix milliseconds.
+    now: i64,
 
     may_run: bool,
     run_form: Option<RunForm>,
@@ -131,12 +144,17 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     // Only the page of a job has filters.
     let filter = if is_job { query } else { &Fields::default() };
     let limit = if is_job { HISTORY_LINES_MAX as u32 } else { RUNS_MAX };
-    let list =
+    let namespace = task.spec.as_ref().map(|spec| spec.namespace.clone()).unwrap_or_default();
+    let mut list =
         v1::ListRunsRequest { limit, ..build_runs_request(&filter.with("task", &id), clock)? };
+    if list.external_id.is_some() {
+        list.namespace = Some(namespace.clone());
+    }
 
     // The filters select calls, and do not apply to ledger lines, which record starts without a
     // run. So only the first page of the unfiltered list shows those lines.
-    let is_filtered = list.calls.is_some() || filter.has("state") || filter.has("cursor");
+    let has_own_filter = ["state", "cursor", "id", "args"].iter().any(|field| filter.has(field));
+    let is_filtered = list.calls.is_some() || has_own_filter;
     let ledger = if is_filtered { Vec::new() } else { reply.ledger };
 
     let (explanation, v1::ListRunsReply { runs, cursor }, upcoming, revisions) = tokio::try_join!(
@@ -145,6 +163,7 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         fetch_upcoming(request, &task),
         fetch_revisions(request, task.id),
     )?;
+    let group_keys = fetch_group_keys(request, &task).await?;
     let document = to_document(&task)?;
 
     let chart = match &task.job {
@@ -164,12 +183,15 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     }
 
     // The button that starts a run passes no arguments. A job with a schedule also runs without
-    // them, but any other job may need some, so it gets no such button.
+    // them, but any other job may need some, so it gets a form instead.
     let is_manual = document.has(name::SCHEDULE_MANUAL);
     let may_need_args = is_job && is_manual;
 
     let pause = task.pause.as_ref();
     let since = pause.map(|pause| pause.since_unix_ms).or(task.failing_since_unix_ms);
+
+    let is_search_unfinished = runs.len() < limit as usize && !cursor.is_empty();
+    let more_label = if is_search_unfinished { "Continue the search" } else { "Older calls" };
 
     let page = Page {
         up: request.up.clone(),
@@ -198,10 +220,61 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         definition: to_yaml(&document)?,
         revisions,
         query: query.clone(),
-        more: cursor_link(query, &id, &cursor, "Older calls"),
+        more: cursor_link(query, &id, &cursor, more_label),
+        is_search_unfinished,
+        may_search_arguments: request.access.rights.can_read_sensitive_values(&namespace),
+        group_keys,
+        now: clock.now,
         job: task.job,
     };
     PageContent::new(&page.task.name, &page)
+}
+
+/// Returns the largest group keys of a job, or the one that the query names.
+async fn fetch_group_keys(
+    request: &PageRequest,
+    task: &v1::Task,
+) -> Result<v1::ListGroupKeysReply, HttpError> {
+    if task.job.is_none() {
+        return Ok(v1::ListGroupKeysReply::default());
+    }
+
+    let list = v1::ListGroupKeysRequest {
+        task: task_ref_by_id(task.id),
+        group_key: request.query.optional("group_key"),
+        limit: GROUP_KEYS_MAX,
+    };
+    request.read_local(list).await
+}
+
+/// Returns the label and the three percentiles of each time that a job has figures for.
+fn percentile_rows(job: &v1::Job) -> Vec<(&'static str, [String; 3])> {
+    let mut rows = Vec::new();
+    for (label, percentiles) in [("Waited", job.waits), ("Ran", job.durations)] {
+        if let Some(times) = percentiles {
+            rows.push((label, [times.p50_ms, times.p95_ms, times.p99_ms].map(format_duration)));
+        }
+    }
+    rows
+}
+
+/// Returns the address of this page for one group key.
+fn group_key_link(key: &v1::GroupKey) -> String {
+    format!("?{}#group-keys", Fields::default().with("group_key", &key.group_key).to_query())
+}
+
+/// Returns the fields of the form for a key's settings: name, label, value and placeholder. A
+/// field is empty unless an operator has set it.
+fn own_settings(key: &v1::GroupKey) -> [(&'static str, &'static str, String, &'static str); 3] {
+    let settings = [
+        ("rate", "Rate", key.rate.clone(), "Such as 1/s"),
+        ("concurrency", "At once", key.concurrency.map(|count| count.to_string()), "As the job"),
+        ("weight", "Weight", Some(key.weight.to_string()), "1"),
+    ];
+    settings.map(|(name, label, value, placeholder)| {
+        let is_own = key.overrides.iter().any(|own| own == name);
+        (name, label, if is_own { value.unwrap_or_default() } else { String::new() }, placeholder)
+    })
 }
 
 /// Returns the run that ended last. Terminated runs do not count.

@@ -1,6 +1,6 @@
-//! The form that starts a run with parameters. The form normally appears as a dialog on the task's
-//! page, but gets its own page after an input error and for "Run again". Validating the parameter
-//! values is left to the node.
+//! The form that starts a run with parameters, or calls a job with arguments. The form normally
+//! appears as a dialog on the task's page, but gets its own page after an input error and for "Run
+//! again". Validating the parameter values is left to the node.
 
 use axum::response::Response;
 use sched_core::api_method::ApiMethod;
@@ -13,7 +13,7 @@ use crate::dashboard::components::items::task_ref_by_id;
 use crate::dashboard::components::output::parse_run_id;
 use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
-use crate::dashboard::components::run_form::{FIELD_PREFIX, RunForm};
+use crate::dashboard::components::run_form::{FIELD_PREFIX, RunForm, takes_arguments};
 use crate::dashboard::components::session::CsrfToken;
 use crate::error::HttpError;
 
@@ -51,14 +51,17 @@ pub(crate) async fn submit(
     // with its old key, and submitting that form with different values must still start a new run.
     let values: Vec<_> = params.iter().map(|param| (&param.key, &param.value)).collect();
     let step = serde_json::json!([task.id, values]).to_string();
-    let trigger = v1::TriggerRequest {
-        request: key.request_key_for(&step),
-        task: task_ref_by_id(task.id),
-        params,
+    let request_key = key.request_key_for(&step);
+    let result = if takes_arguments(&task) {
+        call_job(request, request_key, &task, fields).await
+    } else {
+        let task = task_ref_by_id(task.id);
+        let trigger = v1::TriggerRequest { request: request_key, task, params };
+        request.send(trigger).await.map(|reply| reply.run)
     };
 
-    let reply = match request.send(trigger).await {
-        Ok(reply) => reply,
+    let run = match result {
+        Ok(run) => run,
         Err(HttpError { status, failure }) => {
             match form.inputs.iter_mut().find(|input| input.name == failure.field) {
                 Some(input) => input.set_error(&failure),
@@ -69,16 +72,44 @@ pub(crate) async fn submit(
         }
     };
 
-    let (page, message) = match reply.run.map(format_run_id) {
+    let (page, message) = match run.map(format_run_id) {
         Some(run) => (format!("runs/{run}"), format!("Run {run} was created.")),
         None => (format!("tasks/{}", task.id), "It runs when the scheduler is started.".to_owned()),
     };
     Ok(request.redirect_with_success(&format!("{}{page}", request.up), &message))
 }
 
+/// Enqueues the call that the form describes, and returns its run.
+async fn call_job(
+    request: &PageRequest,
+    key: Option<v1::RequestKey>,
+    task: &v1::Task,
+    fields: &Fields,
+) -> Result<Option<v1::RunId>, HttpError> {
+    let arguments = fields.get("args");
+    if !arguments.is_empty()
+        && let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(arguments)
+    {
+        return Err(HttpError::malformed("args", format!("This is not JSON: {error}")));
+    }
+
+    let spec = task.spec.clone().unwrap_or_default();
+    let call = v1::NewCall {
+        job: spec.name.unwrap_or_default(),
+        args: arguments.as_bytes().to_vec().into(),
+        group_key: fields.optional("group_key"),
+        ..Default::default()
+    };
+    let enqueue = v1::EnqueueRequest { request: key, namespace: spec.namespace, calls: vec![call] };
+    Ok(request.send(enqueue).await?.runs.pop())
+}
+
 /// Returns the parameter values that the user entered in the form. An empty required field is
 /// omitted, so that the node reports it as missing.
 fn read_values(task: &v1::Task, fields: &Fields) -> Vec<v1::Param> {
+    if takes_arguments(task) {
+        return ["args", "group_key"].map(|name| v1::Param::new(name, fields.get(name))).into();
+    }
     let Some(spec) = &task.spec else {
         return Vec::new();
     };
