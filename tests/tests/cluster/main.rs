@@ -12,6 +12,7 @@ mod docs;
 mod files;
 mod followers;
 mod front_ends;
+mod group_keys;
 mod history;
 mod http;
 mod needs;

@@ -14,12 +14,14 @@
 #![allow(clippy::print_stderr, reason = "a test that fails should say where")]
 
 mod actor;
+mod application;
 mod client;
 mod clock_steps;
 mod crowds;
 mod faults;
 mod full_disks;
 mod greedy_workers;
+mod group_keys;
 mod hung_disks;
 mod jobs;
 mod offline;
