@@ -48,6 +48,7 @@ pages! {
     alerts: "docs/reference/alerts.md", 1;
     calendars: "docs/guides/calendars.md", 1;
     containers: "docs/guides/containers.md", 1;
+    customers: "docs/guides/customers.md", 1;
     http: "docs/reference/http.md", 1;
     managing: "docs/guides/managing.md", 1;
     moving_in: "docs/guides/moving-in.md", 1;
