@@ -90,7 +90,7 @@ bench: setup ## measure the release build; AGAINST=DIR compares it with another 
 	$(if $(BENCH),,$(JOBS))
 	$(if $(LOADS),,$(CLUSTER_BENCH))
 
-bench-peers: setup ## the same loads beside seven other job queues; LOADS="backlog steady" selects
+bench-peers: setup ## the same loads beside other job queues; LOADS="backlog steady" selects
 	@scripts/setup.sh client peers
 	$(RELEASE)
 	$(JOBS) --peers

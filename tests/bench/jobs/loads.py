@@ -213,6 +213,48 @@ def countdowns(lab, start, count=200_000):
     return {"worker_mib": worker_mib(lab)}
 
 
+def customers(lab, start, limit=0):
+    """Three customers have backlogs of 2,000, 1,000 and 500 jobs of 100 ms, for ten
+    slots. Seven small ones send seven jobs a second together. With a `limit`, each
+    customer runs only so many at once.
+    """
+    os.environ["BENCH_CUSTOMERS"] = "7"
+    if limit:
+        os.environ["BENCH_CUSTOMER_LIMIT"] = str(limit)
+    system = start(lab)
+    for count in (2000, 1000, 500):
+        system.flood(count, f"large-{count}")
+
+    jobs = system.worker(10)
+    until(lambda: len(jobs) >= 100)
+    return feed_small_customers(system, jobs, rate=7, seconds=10)
+
+
+def feed_small_customers(system, jobs, rate, seconds, wait_seconds_max=10):
+    """Measures how long jobs wait that are enqueued while a flood is worked off. A job
+    that has not started `wait_seconds_max` after the last one counts as starved.
+    """
+    first = len(jobs)
+    subprocess.run(system.command("feed", rate, seconds), check=True)
+    starts = sorted(started for started, _ in jobs[first:])
+
+    def lateness():
+        # The jobs of a flood were due at the time 0.
+        return [late for started, late in jobs[first:] if late < started / 2]
+
+    with suppress(TimeoutError):
+        until(lambda: len(lateness()) >= rate * seconds, wait_seconds_max)
+
+    starved = rate * seconds - len(lateness())
+    waits = lateness() + [1000 * wait_seconds_max] * starved
+    return {
+        "p50_ms": quantile(waits, 0.5),
+        "p99_ms": quantile(waits, 0.99),
+        "starved": starved,
+        "jobs_s": 1000 * (len(starts) - 1) / (starts[-1] - starts[0]),
+    }
+
+
 def run_clients(system, verb, count, clients=4):
     """Shares calls among clients, because Celery sends them one by one."""
     command = system.command(verb, count // clients)
@@ -605,6 +647,81 @@ def deep(lab, start, count=100_000):
         **row,
         "cancelled_s": sweep["changed"] / (time.time() - begin),
         "wait_ms": max(lateness()),
+    }
+
+
+def newcomer(lab, start, count=100_000, slots=16):
+    """Ten group keys have a deep backlog of calls of 100 ms. Each further call has a
+    new key.
+    """
+    os.environ["BENCH_CUSTOMERS"] = "1000000"
+    cluster = start(lab)
+    cluster.cli("namespace", "set", "default", "--backlog-max", "100GiB")
+    cluster.spread(count, keys=10)
+
+    jobs = cluster.worker(slots)
+    until(lambda: len(jobs) >= 200)
+    return feed_small_customers(cluster, jobs, rate=13, seconds=15)
+
+
+def spread(lab, start, keys=100_000, count=200_000, part=120_000):
+    """A part of a backlog is drained, whose calls have so many group keys, or none. The
+    cost of a call includes that of its enqueue.
+    """
+    cluster = start(lab)
+    cluster.cli("namespace", "set", "default", "--backlog-max", "100GiB")
+    end = lab.meter()
+    cluster.spread(count, keys)
+    enqueue_us = end(count)["us"]
+
+    jobs = cluster.worker(16)
+    end = lab.meter()
+    until(lambda: len(jobs) >= part, step=0.02)
+    row = end(len(jobs))
+
+    return {
+        "jobs_s": row["jobs_s"],
+        "us": enqueue_us + row["us"],
+        "enqueue_us": enqueue_us,
+        "node_mib": max(usage([node.pid])[1] for node in lab.servers) >> 10,
+    }
+
+
+def throttled(lab, start, keys=100_000):
+    """Each group key has used up its rate, and has another call that waits. The cluster
+    rests, and then gets calls with new keys.
+    """
+    cluster = start(lab)
+    cluster.cli("namespace", "set", "default", "--backlog-max", "100GiB")
+    jobs = cluster.worker(16)
+
+    def rest_and_feed():
+        time.sleep(10)
+        core_percent = watch(cluster, 5)["core_percent"]
+
+        first = len(jobs)
+        for _ in range(100):
+            args = {"due": 1000 * time.time()}
+            call = {"job": "t.t", "args": args, "group_key": secrets.token_hex(8)}
+            cluster.client.request("POST", "/v1/calls", [call])
+            time.sleep(0.03)
+        until(lambda: len(jobs) == first + 100)
+        return core_percent, quantile([late for _, late in jobs[first:]], 0.5)
+
+    until(lambda: cluster.client.request("GET", "/v1/tasks/t.t"))
+    cluster.cli("update", "t.t", "--group-key-rate", "1/1d")
+    before_percent, before_ms = rest_and_feed()
+
+    known = len(jobs)
+    cluster.spread(2 * keys, keys)
+    until(lambda: len(jobs) == known + keys, 600)
+
+    core_percent, p50_ms = rest_and_feed()
+    return {
+        "before_percent": before_percent,
+        "core_percent": core_percent,
+        "before_ms": before_ms,
+        "p50_ms": p50_ms,
     }
 
 

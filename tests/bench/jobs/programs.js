@@ -1,9 +1,12 @@
 // Client and worker of the system BENCH_SYSTEM at BENCH_PORT, with jobs that do nothing.
 //   node programs.js work SLOTS PREFETCH | poll SLOTS | idle WORKERS | fill COUNT | feed RATE
-//   SECONDS [BYTES] | cron COUNT EXPRESSION
+//   SECONDS [BYTES] | cron COUNT EXPRESSION | flood COUNT CUSTOMER
 // Ten times a second, the worker appends the start of each job and its lateness, in milliseconds,
 // to the file BENCH_STARTS. BENCH_JOB selects a job with steps. The job `steps` notes its end in
 // place of its start.
+//
+// With BENCH_CUSTOMERS, a job takes 100 ms, and `feed` shares its jobs among that many customers.
+// BENCH_CUSTOMER_LIMIT is the number of jobs that one customer may run at once.
 const { randomBytes } = require("node:crypto");
 const { appendFileSync } = require("node:fs");
 const { createServer } = require("node:http2");
@@ -16,6 +19,8 @@ const {
   BENCH_CHECKOUT,
   BENCH_APP,
   BENCH_JOB,
+  BENCH_CUSTOMERS,
+  BENCH_CUSTOMER_LIMIT,
 } = process.env;
 const [verb, a, b, bytes] = process.argv.slice(2);
 const now = () => performance.timeOrigin + performance.now();
@@ -30,6 +35,11 @@ async function tenSteps(job, step) {
   started(job.due);
 }
 
+async function serveCustomer(job) {
+  started(job.due);
+  await new Promise((go) => setTimeout(go, 100));
+}
+
 const systems = {
   async sched() {
     const { App } = require(`${BENCH_CHECKOUT}/clients/typescript`);
@@ -38,7 +48,9 @@ const systems = {
       steps: (job, { steps }) => tenSteps(job, (name, work) => steps.run(name, work)),
       sleepers: (job, { steps }) => (started(job.due), steps.sleep("sleep", "30d")),
     };
-    const t = app.job("t", handlers[BENCH_JOB] ?? ((job) => started(job.due)));
+    const plain = BENCH_CUSTOMERS ? serveCustomer : (job) => started(job.due);
+    const limits = BENCH_CUSTOMER_LIMIT ? { groupKeyConcurrency: +BENCH_CUSTOMER_LIMIT } : {};
+    const t = app.job("t", limits, handlers[BENCH_JOB] ?? plain);
     if (BENCH_JOB == "gather") {
       app.job(
         "gather",
@@ -90,8 +102,8 @@ const systems = {
       work,
       idle,
       poll: (slots) => void poll(slots),
-      add: (job) => t.enqueue(job),
-      addMany: (many) => t.enqueueMany(many),
+      add: (job) => t.enqueue(job, { groupKey: job.customer }),
+      addMany: (many) => t.enqueueMany(many, { groupKey: many[0].customer }),
     };
   },
   async floor() {
@@ -126,9 +138,8 @@ const systems = {
   },
   async dbos() {
     const { DBOS, DBOSClient } = require("@dbos-inc/dbos-sdk");
-    DBOS.registerWorkflow((job) => tenSteps(job, (name, work) => DBOS.runStep(work, { name })), {
-      name: "t",
-    });
+    const withSteps = (job) => tenSteps(job, (name, work) => DBOS.runStep(work, { name }));
+    DBOS.registerWorkflow(BENCH_CUSTOMERS ? serveCustomer : withSteps, { name: "t" });
     DBOS.setConfig({
       name: "bench",
       systemDatabaseUrl: database,
@@ -138,12 +149,56 @@ const systems = {
     // The launch creates the tables. Nothing runs until the worker registers the queue.
     await DBOS.launch();
     const client = verb == "work" || (await DBOSClient.create({ systemDatabaseUrl: database }));
+    const add = (job) =>
+      client.enqueue({ queueName: "t", workflowName: "t", queuePartitionKey: job.customer }, job);
+    // A queue has partitions only if it limits them.
+    const partitions = (slots) =>
+      BENCH_CUSTOMERS ? { partitionConcurrency: +(BENCH_CUSTOMER_LIMIT ?? slots) } : {};
     return {
       // By default, it fills its free slots only once a second.
       work: (slots) =>
-        DBOS.registerQueue("t", { workerConcurrency: slots, minPollingIntervalMs: 10 }),
+        DBOS.registerQueue("t", {
+          workerConcurrency: slots,
+          minPollingIntervalMs: 10,
+          ...partitions(slots),
+        }),
+      add,
+      addMany: (many) => Promise.all(many.map(add)),
+    };
+  },
+  async pgboss() {
+    const { PgBoss } = await import(require.resolve("pg-boss"));
+    // It notices a backlog only by its statistics, which are a minute old by default.
+    const boss = new PgBoss({
+      connectionString: database,
+      max: 14,
+      useListenNotify: true,
+      superviseIntervalSeconds: 1,
+      monitorIntervalSeconds: 1,
+      queueCacheIntervalSeconds: 1,
+    });
+    await boss.start();
+    await boss.createQueue("t", { notify: true });
+    return {
+      // These are its shortest intervals. A burst fetches the next job at once.
+      work: (slots) =>
+        boss.work(
+          "t",
+          {
+            localConcurrency: slots,
+            groupConcurrency: +(BENCH_CUSTOMER_LIMIT ?? slots),
+            pollingIntervalSeconds: 0.5,
+            notifyPollingIntervalSeconds: 0.5,
+            burstWhenReadyExceeds: 1,
+          },
+          ([job]) => serveCustomer(job.data),
+        ),
+      add: (job) => boss.send("t", job, { group: { id: job.customer } }),
       addMany: (many) =>
-        Promise.all(many.map((job) => client.enqueue({ queueName: "t", workflowName: "t" }, job))),
+        boss.insert(
+          "t",
+          many.map((data) => ({ data, group: { id: data.customer } })),
+        ),
     };
   },
   async absurd() {
@@ -212,7 +267,8 @@ const systems = {
 
 (async () => {
   const system = await systems[BENCH_SYSTEM]();
-  const job = () => ({ due: now(), pad });
+  const customerOf = (n) => BENCH_CUSTOMERS && `small-${n % BENCH_CUSTOMERS}`;
+  const job = (n) => ({ due: now(), pad, customer: customerOf(n) });
   if (["work", "poll", "idle"].includes(verb)) {
     await (system[verb] ?? system.work)(+a, +b);
     return setInterval(
@@ -222,13 +278,15 @@ const systems = {
   }
   for (let n = 0; verb == "fill" && n < +a; n += 500)
     await system.addMany(times(Math.min(500, a - n), job));
+  for (let n = 0; verb == "flood" && n < +a; n += 500)
+    await system.addMany(times(Math.min(500, a - n), () => ({ due: 0, pad, customer: b })));
   for (let n = 0; verb == "cron" && n < +a; n += 100)
     await Promise.all(times(100, (k) => system.cron(n + k, b)));
   if (verb == "feed") {
     const begin = now();
     const send = (n) =>
       new Promise((go) => setTimeout(go, begin + (1000 * n) / a - now())).then(() =>
-        system.add(job()),
+        system.add(job(n)),
       );
     // Large calls may overload the system, and the load then counts how many have run.
     await Promise[bytes ? "allSettled" : "all"](times(a * b, send));

@@ -17,12 +17,15 @@ NODE_PEERS = {"bullmq": "BullMQ", "graphile": "Graphile Worker"}
 PYTHON_PEERS = {"celery": "Celery", "procrastinate": "Procrastinate"}
 STEP_PEERS = {"dbos": "DBOS", "absurd": "Absurd", "restate": "Restate"}
 OTHER_PEERS = {"dramatiq": "Dramatiq", "floor": "the floor"}
-PEERS = NODE_PEERS | PYTHON_PEERS | STEP_PEERS | OTHER_PEERS
+FAIR_PEERS = {"pgboss": "pg-boss", "dbos": "DBOS", "temporal": "Temporal"}
+PEERS = NODE_PEERS | PYTHON_PEERS | STEP_PEERS | FAIR_PEERS | OTHER_PEERS
 DEEP = (
     "enqueued_s jobs_s node_mib pause_ms rate_ms failover_s join_s cancelled_s wait_ms"
 )
 SLEEPERS = "slots core_percent before_percent node_mib before_mib"
 CELERY = "jobs_s task_us servers_us worker_us p50_ms"
+CUSTOMERS = "p50_ms p99_ms starved jobs_s"
+SPREAD = "us enqueue_us jobs_s node_mib"
 #: For each load: its title, the figures to show, and the peers that can do it.
 LOADS = {
     "ordinary": (
@@ -102,6 +105,12 @@ LOADS = {
         [],
     ),
     "sleepers": ("20,000 sleeping runs", SLEEPERS, []),
+    "customers": ("seven small customers beside three floods", CUSTOMERS, FAIR_PEERS),
+    "customers_limited": (
+        "the same, with three at once for each customer",
+        CUSTOMERS,
+        ["pgboss", "dbos"],
+    ),
 }
 #: Loads that are others with different numbers.
 VARIANTS = {
@@ -117,6 +126,8 @@ VARIANTS = {
     "celery": "tasks",
     "celery_early": "tasks:0",
     "celery_countdowns": "countdowns",
+    "customers_limited": "customers:3",
+    "unspread": "spread:0",
     "quiet": "steady:20:8",
     "disk_waiting": "disk",
     "disk_finished": "disk:50000:16",
@@ -152,6 +163,14 @@ LONG = {
         "p50_ms p99_ms enqueued_s elections",
         [],
     ),
+    "newcomer:1000000": ("new group keys beside a million calls", CUSTOMERS, []),
+    "spread": ("200,000 calls with 100,000 group keys", SPREAD, []),
+    "unspread": ("200,000 calls without a group key", SPREAD, []),
+    "throttled": (
+        "100,000 group keys at their rate",
+        "core_percent before_percent p50_ms before_ms",
+        [],
+    ),
     "keys": ("3,000,000 request keys", "refused", []),
     "small_disks": (
         "backlogs on disks of 700 MiB, beside another namespace",
@@ -164,6 +183,10 @@ ROUTES = dict.fromkeys(["deep", "large", "small_disks"], '"/calls"') | dict.from
     ["steps", "gather", "sleepers"], '/steps"'
 )
 ROUTES |= dict.fromkeys(["celery", "celery_early"], '"/calls/cancel"')
+ROUTES |= dict.fromkeys(
+    ["customers", "customers_limited", "newcomer", "spread", "throttled"],
+    '/group-keys"',
+)
 #: The system that stands for `sched`, by the first word of a load.
 OWN_SYSTEMS = {"python": "python", "celery": "layer"}
 FIGURES = {
@@ -216,6 +239,9 @@ FIGURES = {
     "slots": "slots in use",
     "before_percent": "without the runs, % of a core",
     "before_mib": "without the runs, MiB",
+    "before_ms": "without the runs, ms",
+    "starved": "not started 10 s after the last",
+    "enqueue_us": "of that for its enqueue, µs",
 }
 COLOURS = {
     "sched": "#0969da",
@@ -248,9 +274,9 @@ def measure(system, checkout, load):
         system if system in PEERS else own,
         VARIANTS.get(load, load),
     ]
-    if system == "restate":
-        # Its server tries to reach GitHub even without telemetry, so it gets a network
-        # of its own.
+    if system in ("restate", "temporal"):
+        # Restate's server tries to reach GitHub even without telemetry, and Temporal's
+        # can look for newer versions. So each gets a network of its own.
         command = [
             "unshare",
             "--map-root-user",

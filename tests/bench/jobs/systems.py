@@ -71,6 +71,10 @@ class System:
     def fill(self, count):
         subprocess.run(self.command("fill", count), check=True, timeout=600)
 
+    def flood(self, count, customer):
+        """Enqueues jobs of one customer. Their due time is 0."""
+        subprocess.run(self.command("flood", count, customer), check=True, timeout=600)
+
     def schedule(self, count, expression):
         subprocess.run(self.command("cron", count, expression), check=True, timeout=600)
 
@@ -148,6 +152,15 @@ class Sched(System):
 
     def schedule(self, count, expression):
         self.submit([task("t", {"cron": expression})] * count)
+
+    def spread(self, count, keys):
+        """Enqueues calls that go round so many group keys. Their due time is 0."""
+        for first in range(0, count, 1000):
+            numbers = range(first, min(first + 1000, count))
+            calls = [{"job": "t.t", "args": {"due": 0, "pad": PAD}} for _ in numbers]
+            for n, call in zip(numbers, calls if keys else [], strict=False):
+                call["group_key"] = f"customer-{n % keys}"
+            self.client.request("POST", "/v1/calls", calls)
 
     def status(self):
         return self.client.request("GET", "/v1/status")
@@ -355,14 +368,49 @@ class Dbos(Graphile):
     """DBOS on the same servers."""
 
     def fill(self, count):
-        """Also gives the query planner the statistics that a database in use would
-        have.
-        """
         super().fill(count)
+        self.analyze()
+
+    def flood(self, count, customer):
+        super().flood(count, customer)
+        self.analyze()
+
+    def analyze(self):
+        """Gives the query planner the statistics that a database in use would have."""
         subprocess.run(["psql", "-qc", "analyze", self.url()], check=True)
 
     def url(self):
         return f"postgresql://postgres@127.0.0.1:{self.ports[0]}/postgres"
+
+
+class Pgboss(Dbos):
+    """pg-boss on the same servers."""
+
+
+class Temporal(System):
+    """Temporal's development server: one process that keeps everything in memory. Its
+    queue has one partition, because fairness holds only within a partition.
+    """
+
+    program = [sys.executable, HERE / "fairness.py"]
+
+    def __init__(self, lab):
+        self.lab = lab
+        self.ports = free_ports(1)
+        settings = [
+            "activity.enableStandalone=true",
+            "matching.useNewMatcher=true",
+            "matching.enableFairness=true",
+            "matching.numTaskqueueReadPartitions=1",
+            "matching.numTaskqueueWritePartitions=1",
+        ]
+        flags = [f"--dynamic-config-value={setting}" for setting in settings]
+        port = f"--port={self.ports[0]}"
+        lab.server("temporal", "server", "start-dev", "--headless", port, *flags)
+
+        address = f"--address=127.0.0.1:{self.ports[0]}"
+        describe = ["temporal", "operator", "namespace", "describe", address]
+        until(lambda: subprocess.check_output(describe, stderr=subprocess.DEVNULL))
 
 
 class Absurd(Dbos):
