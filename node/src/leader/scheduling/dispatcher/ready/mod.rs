@@ -113,6 +113,7 @@ struct ReadyListPartition {
 }
 
 /// Partitions that take their turns together.
+#[derive(Default)]
 struct Line {
     last_turn: Turn,
     partition_count: usize,
@@ -399,10 +400,12 @@ impl ReadyList {
     }
 
     fn rank(&self, id: PartitionId, part: &ReadyListPartition) -> PartitionRank {
-        let turn = match part.line.and_then(|line| self.lines.get(&line)) {
-            Some(line) => line.last_turn,
-            None => Turn { latest_due: part.head.due, serial_number: 0 },
-        };
+        // A line can outlive its runs, if one of its partitions has no worker. Its last turn must
+        // not let a newer run pass those that were ready before.
+        let arrival = Turn { latest_due: part.head.due, serial_number: 0 };
+        let line = part.line.and_then(|line| self.lines.get(&line));
+        let turn = line.map_or(arrival, |line| line.last_turn.max(arrival));
+
         PartitionRank {
             priority: id.priority,
             turn: Reverse(turn),
@@ -534,9 +537,7 @@ impl ReadyList {
             if part.line.is_none()
                 && let Some(line) = line_of(&run, id)
             {
-                let last_turn = Turn { latest_due: part.head.due, serial_number: 0 };
-                let new_line = Line { last_turn, partition_count: 0 };
-                self.lines.entry(line).or_insert(new_line).partition_count += 1;
+                self.lines.entry(line).or_default().partition_count += 1;
                 part.line = Some(line);
             }
         }

@@ -163,6 +163,27 @@ fn runs_are_planned_by_priority_then_due_time_across_queues() {
 }
 
 #[test]
+fn old_turn_of_a_line_does_not_let_its_new_run_pass_older_runs() {
+    let mut leader = Leader::new(1);
+    leader.submit("a", 0);
+    leader.submit("a", 0);
+    assert_eq!(leader.plan_task_ids(), [1]);
+
+    // A partition without a worker keeps the line in the same way.
+    for line in leader.list.lines.values_mut() {
+        line.partition_count += 1;
+    }
+    leader.free_slot(1);
+    assert_eq!(leader.plan_task_ids(), [2]);
+
+    leader.submit("b", 0);
+    leader.submit("a", 0);
+    assert_eq!(leader.plan_task_ids(), [0; 0], "no slot is free");
+    leader.free_slot(2);
+    assert_eq!(leader.plan_task_ids(), [3]);
+}
+
+#[test]
 fn a_refused_run_is_planned_again_and_one_in_flight_is_not() {
     let mut leader = Leader::new(9);
     (0..3).for_each(|_| leader.submit("a", 0));
