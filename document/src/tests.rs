@@ -141,7 +141,12 @@ fn every_field_of_a_document_reaches_the_task() {
 fn each_policy_round_trips_through_a_document() {
     for policy in POLICIES {
         let field = field(&format!("policy.{}", policy.name)).expect("a field");
-        let mut document = document_with("action.sample", &["ok"]);
+        let task = if policy.is_only_for_jobs() {
+            "name: a\nschedule: {manual: true}\naction: {queue: q, job: true}"
+        } else {
+            "action: {sample: ok}"
+        };
+        let mut document = read("x.yaml", task).expect("a document").remove(0);
         document.set(field, vec![policy.example.to_owned()]);
         let mut expected = vec![(policy.name, policy.example)];
 
@@ -673,7 +678,7 @@ fn kubernetes_job_manifest_is_accepted_as_a_template() {
 fn invalid_secret_references_get_specific_errors() {
     for (text, part) in [
         ("action: {command: [ls], env: {A: 1.10}}", "in quotes"),
-        ("action: {command: [ls], env: {A: {secrets: x}}}", "one of secret, prefix"),
+        ("action: {command: [ls], env: {A: {secrets: x}}}", "expected `secret` or `prefix`"),
         ("action: {command: [ls], input: x}", "{secret: api}"),
         ("action: {command: [ls], input: {secret: x}, secret_input: x}", "given twice"),
     ] {

@@ -12,7 +12,9 @@ use opentelemetry::InstrumentationScope;
 pub use opentelemetry::KeyValue;
 pub use opentelemetry::trace::SpanKind;
 use opentelemetry::trace::{Link, SpanContext, SpanId, Status, TraceFlags, TraceId, TraceState};
-use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig as _, WithHttpConfig as _};
+use opentelemetry_otlp::{
+    Protocol, RetryPolicy, SpanExporter, WithExportConfig as _, WithHttpConfig as _,
+};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks};
 use sched_core::Timestamp;
@@ -126,6 +128,8 @@ impl Tracer {
             .with_http_client(client)
             .with_endpoint(url)
             .with_protocol(Protocol::HttpBinary)
+            // Since 0.33 the exporter retries by default, and all later spans would wait for that.
+            .with_retry_policy(RetryPolicy::disabled())
             .build()
             .map_err(|error| error.to_string())?;
 

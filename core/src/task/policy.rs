@@ -470,6 +470,11 @@ pub enum PolicyValueKind {
 }
 
 impl PolicyField {
+    /// Whether only the job of an application can have this policy.
+    pub fn is_only_for_jobs(&self) -> bool {
+        self.name == "concurrency" || self.name.starts_with("group_key_")
+    }
+
     /// Looks up a policy by its name.
     ///
     /// # Errors
@@ -707,8 +712,7 @@ impl TaskSpec {
             }
         }
 
-        for name in ["concurrency", "group_key_concurrency", "group_key_rate", "group_key_ordered"]
-        {
+        for PolicyField { name, .. } in POLICIES.iter().filter(|field| field.is_only_for_jobs()) {
             if self.sets_policy(name) && !self.action.is_job {
                 let message =
                     "is only for the jobs of applications; other tasks have `policy.group`";

@@ -48,8 +48,10 @@ impl Zones for Utc {
     }
 }
 
+/// Returns the policies that any task can have. Those of jobs have a model of their own, in
+/// `random/group_keys.rs`.
 pub(crate) fn policy_names() -> impl Iterator<Item = &'static str> {
-    POLICIES.iter().map(|policy| policy.name)
+    POLICIES.iter().filter(|policy| !policy.is_only_for_jobs()).map(|policy| policy.name)
 }
 
 /// Reads an instant as `explain` prints it.
