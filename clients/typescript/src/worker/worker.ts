@@ -8,7 +8,7 @@
 // A worker *retires* when it reaches `maxJobs` or `maxMemory`: it starts nothing more, lets its
 // handlers end, and exits so that a service manager starts a fresh process.
 
-import { createHook } from "node:async_hooks";
+import { AsyncResource, createHook } from "node:async_hooks";
 import { createHash, randomBytes } from "node:crypto";
 import { closeSync, openSync } from "node:fs";
 import { devNull, hostname } from "node:os";
@@ -477,7 +477,10 @@ export class Worker {
     const job = isJobOfApp ? this.#app.jobs.get(running.context.job) : undefined;
     const execute = (context: AttemptContext) => this.#execute(job, context);
 
-    await scopes.run(running, () => running.run(job, execute));
+    // `scopes.run` restores only its own store. Without a resource, what a handler sets with
+    // `enterWith` on another one would reach the attempts that begin in the same turn.
+    const resource = new AsyncResource("sched-attempt");
+    await resource.runInAsyncScope(() => scopes.run(running, () => running.run(job, execute)));
 
     if (running.ending.outcome === "failed") {
       this.#exitIfOutOfFiles();
