@@ -1,5 +1,6 @@
-// A product has 200 jobs and 500 customers, of which one floods a vendor's API. The operator repairs
-// this in the dashboard alone. If SCREENSHOTS names a folder, pictures of the pages are saved there.
+// A product has 200 jobs and 500 customers, of which one floods a vendor's API. The operator
+// repairs this in the dashboard alone. If SCREENSHOTS names a folder, pictures of the pages are
+// saved there.
 import { accessible, assert, json, navigate, nodes, press, test, ui, until } from "./support.mjs";
 
 const JOB = "shop.sync";

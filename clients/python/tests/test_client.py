@@ -241,7 +241,7 @@ def test_a_call_has_only_its_own_options_and_the_namespace_of_the_client(
     )
 
     without_key = job.options(group_key=None).enqueue()
-    assert "group_key" not in client.get_run(without_key.id).call
+    assert client.get_run(without_key.id).call["group_key"] is None
 
     assert job.prepare().document == {"job": "options.f", "args": {}}
     assert internals_of(job).describe()["task"]["policy"] == {

@@ -513,8 +513,8 @@ export class Job<Args, Result> {
       throw new TypeError(`${this.name}: ifExists needs a key`);
     }
 
-    // Reject objects as keys. Different objects convert to the same string, so unrelated calls would
-    // share a key.
+    // Reject objects as keys. Different objects convert to the same string, so unrelated calls
+    // would share a key.
     const keys = { key: options.key, groupKey: options.groupKey ?? undefined };
     for (const [name, key] of Object.entries(keys)) {
       if (typeof key === "object") {

@@ -299,7 +299,7 @@ impl Run {
     /// or attention.
     pub(crate) fn lane_column(&self) -> Option<LaneColumn> {
         Some(match self.call_stage()? {
-            // An attempt that its worker has refused counts too, or later calls would pass this one.
+            // A refused attempt counts too, or later calls would pass this one.
             CallStage::Scheduled if self.attempts_count > 0 => LaneColumn::Interrupted,
             CallStage::Scheduled if self.awaits_room() => LaneColumn::Interrupted,
             CallStage::Scheduled => LaneColumn::Scheduled,

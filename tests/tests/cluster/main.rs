@@ -12,7 +12,6 @@ mod docs;
 mod files;
 mod followers;
 mod front_ends;
-mod group_keys;
 mod history;
 mod http;
 mod needs;

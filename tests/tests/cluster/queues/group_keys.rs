@@ -5,13 +5,10 @@ use sched_tests::load::hostile;
 use sched_tests::{Cluster, Plan, eventually, http, scenario};
 use serde_json::{Value, json};
 
+use super::post;
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 
 const JOB: &str = "shop.sync";
-
-async fn post(cluster: &Cluster, path: &str, body: &Value) -> Result<Value> {
-    cluster.nodes[0].http(("POST", path), &[], &body.to_string()).await?.json()
-}
 
 /// Enqueues calls of one customer. Their arguments have a mail address with their number.
 async fn enqueue_calls(cluster: &Cluster, customer: &str, count: usize) -> Result<()> {

@@ -1,5 +1,7 @@
 //! Rates, and the failures of queues.
 
+mod group_keys;
+
 use anyhow::{Result, ensure};
 use sched_proto::v1;
 use sched_tests::{Cluster, Plan, eventually, http, scenario};
