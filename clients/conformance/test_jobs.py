@@ -487,16 +487,18 @@ def test_state_and_progress_are_found_by_key(app: Application) -> None:
     assert find() is None
 
     call = app.client.enqueue("hold", {"tag": "a"}, key="export/1")
-    assert (find(), find("other")) == ([call, "PENDING", None, ""], None)
+    assert (find(), find("other")) == ([call, "PENDING", None, "", None], None)
 
     app.start_worker()
-    eventually("its progress", lambda: find() == [call, "RUNNING", 50, "half way"])
+    eventually(
+        "its progress", lambda: find() == [call, "RUNNING", 50, "half way", None]
+    )
 
     successor = app.client.enqueue("hold", {"tag": "a"}, key="export/1")
     assert find()[0] == successor
 
     app.release("a")
-    eventually("its end", lambda: find() == [successor, "FINISHED", None, ""])
+    eventually("its end", lambda: find() == [successor, "FINISHED", None, "", None])
 
 
 def test_each_customer_gets_a_schedule_of_calls(app: Application) -> None:

@@ -749,6 +749,17 @@ def test_restore_keeps_earlier_steps_and_repeats_later_ones(
     )
 
 
+def test_status_names_the_step_for_which_a_call_waits(app: Application) -> None:
+    app.start_worker()
+    call = Call(app, "a", A, WAIT, key="order")
+    call.wait_for_suspension()
+    assert app.client.call("find", job="steps", key="order")[-1] == "approval"
+
+    call.answer()
+    call.result()
+    assert app.client.call("find", job="steps", key="order")[-1] is None
+
+
 def test_step_far_over_the_quota_waits_for_room_without_a_slot(
     app: Application, monkeypatch: pytest.MonkeyPatch
 ) -> None:

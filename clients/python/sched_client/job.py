@@ -621,6 +621,9 @@ class Status:
     reason: str
     """Why the call has failed, or waits for another attempt."""
 
+    step: str | None
+    """Name of the step for which a suspended call waits, or ``None``."""
+
 
 @dataclass(frozen=True)
 class Handle(Generic[R]):
@@ -754,6 +757,7 @@ class Handle(Generic[R]):
             progress=progress.get("percent"),
             message=progress.get("message") or "",
             reason=run.get("reason") or "",
+            step=run.get("awaited_step"),
         )
 
     async def astatus(self) -> Status:

@@ -258,7 +258,13 @@ def answer_with_job(request: dict[str, Any]) -> Any:
             if handle is None:
                 return None
             status = handle.status()
-            return [handle.id, status.state, status.progress, status.message]
+            return [
+                handle.id,
+                status.state,
+                status.progress,
+                status.message,
+                status.step,
+            ]
         case "schedule":
             call = job.prepare(**request["args"])
             return call.schedule(request["name"], **request["times"])

@@ -19,6 +19,9 @@ export interface Status {
 
   /** Why the call has failed, or why it waits. It is empty if there is no reason. */
   reason: string;
+
+  /** Name of the step for which a suspended call waits, or else `null`. */
+  step: string | null;
 }
 
 /**

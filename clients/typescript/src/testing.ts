@@ -162,7 +162,7 @@ class FakeCall implements Handle<unknown> {
   }
 
   async status(): Promise<Status> {
-    return { state: this.state, progress: null, message: "", reason: "" };
+    return { state: this.state, progress: null, message: "", reason: "", step: null };
   }
 
   async cancel(): Promise<void> {

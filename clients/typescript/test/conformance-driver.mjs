@@ -223,7 +223,7 @@ const calls = {
     const handle = await findJob(job).find(key);
     return handle
       ?.status()
-      .then(({ state, progress, message }) => [handle.id, state, progress, message]);
+      .then(({ state, progress, message, step }) => [handle.id, state, progress, message, step]);
   },
   schedule: ({ job, name, args, times }) => findJob(job).prepare(args).schedule(name, times),
   unschedule: ({ job, name }) => findJob(job).unschedule(name),

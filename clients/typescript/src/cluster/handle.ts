@@ -117,12 +117,13 @@ export class ClusterHandle implements Handle<unknown> {
   }
 
   async status(): Promise<Status> {
-    const { state, progress, reason } = await this.#read();
+    const { state, progress, reason, awaited_step } = await this.#read();
     return {
       state: state as Status["state"],
       progress: progress?.percent ?? null,
       message: progress?.message ?? "",
       reason: reason ?? "",
+      step: awaited_step ?? null,
     };
   }
 

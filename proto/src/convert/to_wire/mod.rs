@@ -413,6 +413,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         unverified: run.reason.is_unverified(),
         steps: run.steps.as_ref().map_or(0, |steps| steps.count),
         subtask_of: run.subtask.as_ref().map(|link| run_id(link.parent)),
+        awaited_step: suspending_step(run),
         call: call_details(run),
         // Leave this empty. The node later adds the upstream runs that this run depends on.
         needs: Vec::new(),
@@ -510,6 +511,12 @@ fn child_counts(children: Children) -> v1::Children {
         skipped: children.skipped,
         lost: children.lost,
     }
+}
+
+/// Returns the name of the step for which a suspended run waits.
+fn suspending_step(run: &Run) -> Option<String> {
+    let (_, name) = run.awaited_step()?;
+    run.is_suspended().then(|| name.clone())
 }
 
 /// Returns the details of a call, or `None` if the run is not a call.

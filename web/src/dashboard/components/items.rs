@@ -234,6 +234,7 @@ pub(crate) struct RunRow {
 /// Returns the label for a run's state. The wording matches the tabs on the runs page.
 pub(crate) fn run_state_label(run: &v1::Run) -> String {
     match run.state() {
+        RunState::Pending if run.pending() == v1::Pending::Suspended => "SUSPENDED".to_owned(),
         RunState::Pending => "WAITING".to_owned(),
         RunState::Terminated => "CANCELLED".to_owned(),
         _ => format_run_state(run),
