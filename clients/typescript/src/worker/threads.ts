@@ -33,9 +33,9 @@ export const LAST_REPORT_MS = 2000;
 
 /**
  * Size of the ticket table. Each attempt that is waiting to start has one entry in this table,
- * called its ticket. The size is about twice the largest allowed value of `slots + prefetch`.
+ * called its ticket. The size is over twice the largest allowed value of `slots + prefetch`.
  */
-const TICKETS_MAX = 4096;
+const TICKETS_MAX = 32_768;
 
 /** Tickets count from 1 to this number, and then start again. 0 marks a free entry in the table. */
 const TICKET_NUMBER_MAX = 2 ** 30;
