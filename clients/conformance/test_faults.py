@@ -126,6 +126,17 @@ def test_default_prefetch_grows_with_quick_jobs_and_is_given_back_behind_slow_on
     eventually("it holds no more than its slots", lambda: polls()[-2:] == [(0, 40)] * 2)
 
 
+def test_slow_jobs_are_not_prefetched_although_many_end_at_once(
+    app: Application, proxy: FaultProxy
+) -> None:
+    calls = app.client.call("enqueue_many", job="span", args=[{"tag": "a"}] * 100)
+    app.start_worker(proxy.address, slots=20)
+    app.wait_for_end(calls[-1])
+
+    polls = [request for request in proxy.requests if "/poll" in request.path]
+    assert {poll.body["prefetch"] for poll in polls} == {0}
+
+
 def test_sigterm_finishes_running_jobs_and_gives_back_the_others(
     app: Application, proxy: FaultProxy
 ) -> None:

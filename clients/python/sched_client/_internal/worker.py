@@ -68,7 +68,7 @@ LINGER = 0.002
 #: stored, and no slot would stand idle, results are collected for this long.
 LINGER_BESIDE_STEPS = 0.025
 #: A prefetched attempt waits in the worker, so that it starts as soon as a slot is
-#: free. By default, the worker prefetches as many as it completed in the last
+#: free. By default, the worker prefetches as many as it completed quickly in the last
 #: `PREFETCH_WINDOW` seconds. That number is rounded down to a value in
 #: `PREFETCH_STEPS`, because the cluster must commit each change to the prefetch count.
 PREFETCH_WINDOW = 0.25
@@ -499,11 +499,11 @@ class Worker:
             self._pool.enforce_limits()
 
     async def _adapt_prefetch(self) -> None:
-        """Makes the prefetch count follow the number of jobs that have just ended."""
+        """Makes the prefetch count follow the number of quick jobs that just ended."""
         while True:
-            count_before = self._pool.done_count
+            count_before = self._pool.quick_count
             await asyncio.sleep(PREFETCH_WINDOW)
-            done_count = self._pool.done_count - count_before
+            done_count = self._pool.quick_count - count_before
 
             slots = self._settings.slots
             self._prefetch = next_prefetch(self._prefetch, done_count, slots)

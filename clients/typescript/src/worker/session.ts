@@ -34,7 +34,7 @@ import { now } from "../duration.js";
 import { Refused } from "../errors.js";
 import { HeldAttempt, type StopCause } from "./held.js";
 import { OutputTail } from "./output.js";
-import { nextPrefetch, PREFETCH_WINDOW_MS } from "./prefetch.js";
+import { nextPrefetch, PREFETCH_WINDOW_MS, wasQuick } from "./prefetch.js";
 import { killAll, markOf } from "./processes.js";
 import { Publisher } from "./publisher.js";
 import {
@@ -181,8 +181,8 @@ class Session {
   /** Whether the handlers were storing steps when the last of them ended. */
   #isStoringSteps = false;
 
-  /** Number of handlers that have ended in the current prefetch window. */
-  #doneCount = 0;
+  /** Number of quick handlers that have ended in the current prefetch window. */
+  #quickCount = 0;
 
   /**
    * State of the poll loop, which decides whether a change may start a new poll.
@@ -287,7 +287,7 @@ class Session {
   }
 
   #receiveEndings(endings: Ending[]): void {
-    this.#doneCount += endings.length;
+    this.#quickCount += endings.filter(wasQuick).length;
 
     for (const ending of endings) {
       const wasReported = this.#abandoned.delete(ending.attempt);
@@ -638,10 +638,10 @@ class Session {
     this.#send({ kind: "abort", attempt: held.assignment.attempt, reason: cause.reason });
   }
 
-  /** Sets the prefetch count by the number of handlers that have ended in the last window. */
+  /** Sets the prefetch count by the number of quick handlers that ended in the last window. */
   #adaptPrefetch(): void {
-    this.#prefetch = nextPrefetch(this.#prefetch, this.#doneCount, this.#options.slots);
-    this.#doneCount = 0;
+    this.#prefetch = nextPrefetch(this.#prefetch, this.#quickCount, this.#options.slots);
+    this.#quickCount = 0;
 
     // Give the newest surplus attempts back to the cluster, so that they do not wait here behind
     // slow jobs. Jobs take turns, so an older attempt may still wait while newer attempts run.

@@ -83,7 +83,7 @@ export interface WorkerOptions {
   /**
    * Number of runs that the worker fetches ahead, beyond its slots, from 0 to 1,000.
    *
-   * @defaultValue The work of 0.25 s, from 16 to 256 runs, and none while jobs are slow.
+   * @defaultValue The work of 0.25 s, from 16 to 256 runs, and none for jobs of over 50 ms.
    */
   prefetch?: number;
 

@@ -75,6 +75,10 @@ from .supervisor import DEADLINE, now
 
 log = logging.getLogger("sched_client._internal.worker")
 
+#: Longest run of a job that counts for the prefetch. A longer one gains at most a tenth
+#: from a reserve, while the call of a new group key would wait behind that reserve.
+QUICK_SECONDS_MAX = 0.05
+
 #: How long a stopped job or an idle process may take to clean up before it is killed.
 KILL_DELAY = 3.0
 #: The worker stops starting attempts if it sent its last successful poll more than this
@@ -412,7 +416,7 @@ class Pool:
         """The attempts by id, from their assignment until their report is recorded."""
         self.contact_at = now()
         """When the last successful poll was sent."""
-        self.done_count = 0
+        self.quick_count = 0
         """Attempts that have started and ended."""
 
         self.template = Template(settings)
@@ -917,10 +921,12 @@ class Pool:
             self._running_runs.discard(attempt.run)
             if attempt.mode == "thread":
                 attempt.child.thread_count -= 1
-            self.done_count += 1
+
+            duration = now() - attempt.started_at
+            if duration <= QUICK_SECONDS_MAX:
+                self.quick_count += 1
 
             ended_at = time.time()
-            duration = now() - attempt.started_at
             report["started_at_ms"] = int(1000 * (ended_at - duration))
             report["ended_at_ms"] = int(1000 * ended_at)
 
