@@ -137,6 +137,11 @@ impl Lane {
 
         let (front_due, front_number) = self.front;
         let from = Key::Backlog(task, group_key, lane, front_due, front_number).encode();
+
+        // With many keys, most lanes admit single calls. A lookup costs less than a scan.
+        if limit == 1 && view.get(Table::Backlog, &from)?.is_some() {
+            return Ok(vec![self.front]);
+        }
         let (_, to) = keys::Backlog::with(task).with(group_key).with(lane).all();
 
         let mut calls = Vec::with_capacity(limit);
