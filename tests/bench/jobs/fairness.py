@@ -4,6 +4,7 @@ programs.js. A job is an activity without a workflow, which is Temporal's cheape
 
 import asyncio
 import os
+import random
 import sys
 import time
 import uuid
@@ -23,7 +24,7 @@ async def serve_customer(due: float) -> None:
     started = 1000 * time.time()
     with open(os.environ["BENCH_STARTS"], "a") as starts:
         starts.write(f"{started:.2f} {started - due:.2f}\n")
-    await asyncio.sleep(0.1)
+    await asyncio.sleep(random.uniform(0.05, 0.15))
 
 
 async def add(client, customer, due):

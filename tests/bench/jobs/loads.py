@@ -214,8 +214,8 @@ def countdowns(lab, start, count=200_000):
 
 
 def customers(lab, start, limit=0):
-    """Three customers have backlogs of 2,000, 1,000 and 500 jobs of 100 ms, for ten
-    slots. Seven small ones send seven jobs a second together. With a `limit`, each
+    """Three customers have backlogs of 2,000, 1,000 and 500 jobs of about 100 ms, for
+    ten slots. Seven small ones send seven jobs a second together. With a `limit`, each
     customer runs only so many at once.
     """
     os.environ["BENCH_CUSTOMERS"] = "7"

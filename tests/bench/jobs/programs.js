@@ -5,8 +5,8 @@
 // to the file BENCH_STARTS. BENCH_JOB selects a job with steps. The job `steps` notes its end in
 // place of its start.
 //
-// With BENCH_CUSTOMERS, a job takes 100 ms, and `feed` shares its jobs among that many customers.
-// BENCH_CUSTOMER_LIMIT is the number of jobs that one customer may run at once.
+// With BENCH_CUSTOMERS, a job takes 50 to 150 ms, and `feed` shares its jobs among that many
+// customers. BENCH_CUSTOMER_LIMIT is the number of jobs that one customer may run at once.
 const { randomBytes } = require("node:crypto");
 const { appendFileSync } = require("node:fs");
 const { createServer } = require("node:http2");
@@ -37,7 +37,7 @@ async function tenSteps(job, step) {
 
 async function serveCustomer(job) {
   started(job.due);
-  await new Promise((go) => setTimeout(go, 100));
+  await new Promise((go) => setTimeout(go, 50 + 100 * Math.random()));
 }
 
 const systems = {
@@ -146,8 +146,9 @@ const systems = {
       systemDatabasePoolSize: verb == "work" ? +a + 4 : 4,
       logLevel: "error",
     });
-    // The launch creates the tables. Nothing runs until the worker registers the queue.
-    await DBOS.launch();
+    // The launch creates the tables. Nothing runs until the worker registers the queue. From then
+    // on, each process that launches runs jobs, so a feeder must not.
+    if (verb != "feed") await DBOS.launch();
     const client = verb == "work" || (await DBOSClient.create({ systemDatabaseUrl: database }));
     const add = (job) =>
       client.enqueue({ queueName: "t", workflowName: "t", queuePartitionKey: job.customer }, job);
@@ -285,7 +286,7 @@ const systems = {
   if (verb == "feed") {
     const begin = now();
     const send = (n) =>
-      new Promise((go) => setTimeout(go, begin + (1000 * n) / a - now())).then(() =>
+      new Promise((go) => setTimeout(go, Math.max(0, begin + (1000 * n) / a - now()))).then(() =>
         system.add(job(n)),
       );
     // Large calls may overload the system, and the load then counts how many have run.
