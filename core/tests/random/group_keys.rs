@@ -61,6 +61,8 @@ struct KeyModel {
     is_paused: bool,
     /// Times of its starts under the present rate.
     starts: Vec<Timestamp>,
+    /// Number of its calls that were cancelled. Each may have used up a turn that is still to come.
+    cancelled_count: u32,
 }
 
 /// The lowest and the highest lead of one key over another, while both have waited without a break.
@@ -278,8 +280,8 @@ impl World {
         let waiting = self.calls.values().filter(|call| !is_on_worker(call)).map(|call| call.id);
         let Some(run) = self.rng.pick(&waiting.collect::<Vec<_>>()) else { return };
 
-        // A call that was admitted has used up its turn.
         let group_key = self.calls[&run].group_key().to_owned();
+        self.keys.get_mut(group_key.as_str()).expect("a known key").cancelled_count += 1;
         self.races.retain(|(one, other), _| *one != group_key && *other != group_key);
         self.apply(Command::Cancel { run });
     }
@@ -407,7 +409,8 @@ impl World {
             race.lead_max = race.lead_max.max(race.lead);
             race.starts += 1;
 
-            let spread = race.lead_max - race.lead_min - race.head_start;
+            let lost_turns = self.keys[starter].cancelled_count + self.keys[other].cancelled_count;
+            let spread = race.lead_max - race.lead_min - race.head_start - f64::from(lost_turns);
             assert!(spread <= spread_max, "{pair:?} are {spread} rounds apart");
             self.longest_race = self.longest_race.max(race.starts);
         }
