@@ -126,11 +126,12 @@ def test_default_prefetch_grows_with_quick_jobs_and_is_given_back_behind_slow_on
     eventually("it holds no more than its slots", lambda: polls()[-2:] == [(0, 40)] * 2)
 
 
-def test_slow_jobs_are_not_prefetched_although_many_end_at_once(
+def test_jobs_of_a_tenth_of_a_second_are_not_prefetched_by_default(
     app: Application, proxy: FaultProxy
 ) -> None:
-    calls = app.client.call("enqueue_many", job="span", args=[{"tag": "a"}] * 100)
-    app.start_worker(proxy.address, slots=20)
+    args = [{"tag": "a", "seconds": 0.1}] * 300
+    calls = app.client.call("enqueue_many", job="span", args=args)
+    app.start_worker(proxy.address, slots=20, processes=20)
     app.wait_for_end(calls[-1])
 
     polls = [request for request in proxy.requests if "/poll" in request.path]

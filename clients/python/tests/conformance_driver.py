@@ -161,9 +161,9 @@ def unencodable() -> Any:
 
 
 @job()
-def span(tag: str) -> str:
+def span(tag: str, seconds: float = 0.5) -> str:
     record("enter", tag)
-    time.sleep(0.5)
+    time.sleep(seconds)
     record("leave", tag)
     return tag
 

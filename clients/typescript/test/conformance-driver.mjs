@@ -177,9 +177,9 @@ const jobs = [
     return [attemptNumber, tryNumber];
   }),
   define("unencodable", { tries: 3 }, () => mark),
-  define("span", async ({ tag }, { signal }) => {
+  define("span", async ({ tag, seconds = 0.5 }, { signal }) => {
     record("enter", tag);
-    await sleep(500, undefined, { signal });
+    await sleep(1000 * seconds, undefined, { signal });
     record("leave", tag);
     return tag;
   }),
