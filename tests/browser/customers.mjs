@@ -1,7 +1,18 @@
 // A product has 200 jobs and 500 customers, of which one floods a vendor's API. The operator
 // repairs this in the dashboard alone. If SCREENSHOTS names a folder, pictures of the pages are
 // saved there.
-import { accessible, assert, json, navigate, nodes, press, test, ui, until } from "./support.mjs";
+import {
+  accessible,
+  apiOf,
+  assert,
+  json,
+  navigate,
+  nodes,
+  press,
+  test,
+  ui,
+  until,
+} from "./support.mjs";
 
 const JOB = "shop.sync";
 const FLOODER = "customer-317";
@@ -17,12 +28,7 @@ await test("customers", async (open) => {
     });
   };
 
-  const { request } = await as("app");
-  const api = async (method, path, data) => {
-    const response = await request.fetch(`https://${nodes[0]}/v1/${path}`, { method, data });
-    assert(response.ok(), `${path}: ${await response.text()}`);
-    return response.json();
-  };
+  const api = apiOf(await as("app"));
 
   // The test plays the worker. It takes only as many calls as `serve` says.
   const labels = { app: "shop", "app-namespace": "default", "app-version": "a" };

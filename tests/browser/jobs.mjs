@@ -1,6 +1,6 @@
 // A deployment makes calls fail with two errors, while more keep coming. The operator repairs this
 // in the dashboard alone. If SCREENSHOTS names a folder, pictures of the pages are saved there.
-import { accessible, assert, json, navigate, nodes, press, test, ui, until } from "./support.mjs";
+import { accessible, apiOf, assert, json, navigate, press, test, ui, until } from "./support.mjs";
 
 const TIMEOUT = "TimeoutError in charge (shop.py:42)";
 const BAD_CARD = "KeyError in <lambda> (shop.py:7)";
@@ -13,15 +13,11 @@ const orders = (first, count) => Array.from({ length: count }, (_, index) => fir
 
 await test("jobs", async (open) => {
   const { token } = await json("token", "create", "shop", "--role", "app", "--program");
-  const { request } = await open({
+  const application = await open({
     ignoreHTTPSErrors: true,
     extraHTTPHeaders: { authorization: `Bearer ${token}` },
   });
-  const api = async (method, path, data) => {
-    const response = await request.fetch(`https://${nodes[0]}/v1/${path}`, { method, data });
-    assert(response.ok(), `${path}: ${await response.text()}`);
-    return response.json();
-  };
+  const api = apiOf(application);
 
   const argsOf = (order) => ({ order, note: "<img src=x>" });
   const call = (job, all) =>

@@ -2,6 +2,7 @@
 // script. The test plays the worker.
 import {
   accessible,
+  apiOf,
   assert,
   json,
   measured,
@@ -25,12 +26,7 @@ await test("steps", async (open) => {
     });
   };
 
-  const { request } = await as("app");
-  const api = async (method, path, data) => {
-    const response = await request.fetch(`https://${nodes[0]}/v1/${path}`, { method, data });
-    assert(response.ok(), `${path}: ${await response.text()}`);
-    return response.json();
-  };
+  const api = apiOf(await as("app"));
 
   const labels = { app: "shop", "app-namespace": "default", "app-version": "a" };
   const identity = {

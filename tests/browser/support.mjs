@@ -129,6 +129,16 @@ export async function test(name, steps) {
   }
 }
 
+/**
+ * Returns a function that sends a request to the HTTP API, and returns the reply. `context` is a
+ * browser context that has a token.
+ */
+export const apiOf = (context) => async (method, path, data) => {
+  const response = await context.request.fetch(`https://${nodes[0]}/v1/${path}`, { method, data });
+  assert(response.ok(), `${path}: ${await response.text()}`);
+  return response.json();
+};
+
 /** Checks a page for people who cannot see or use a mouse. */
 export async function accessible(page) {
   await page.evaluate(axe);
