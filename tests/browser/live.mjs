@@ -77,6 +77,28 @@ await test("live", async (open) => {
   await page.locator("tbody tr:nth-child(8) input").uncheck();
   await page.waitForFunction(() => document.querySelector("#live").textContent === "live");
 
+  // A user who has chosen a field, and has typed nothing yet, keeps it through updates. The filter
+  // of a job's calls has a field with the name `id`.
+  await enqueue("--name", "shop.sync", "--manual", "--queue", "shop", "--job");
+  await cli("group-keys", "shop.sync", "acme", "--weight", "2");
+  await page.goto(`${base}/ui/tasks/shop.sync`);
+  await page.selectOption("#runs [name=state]", "Failed");
+  await page.focus("#runs [name=args]");
+
+  const readFilter = () =>
+    page.evaluate(() => ({
+      focus: document.activeElement.getAttribute("name"),
+      state: document.querySelector("#runs [name=state]").selectedOptions[0].text,
+    }));
+
+  await cli("run", "shop.sync", "--args", '{"order": 7}');
+  await page.locator("#runs tbody tr").waitFor();
+  assert.deepEqual(await readFilter(), { focus: "args", state: "Failed" }, "after a new row");
+
+  await cli("group-keys", "shop.sync", "acme", "--unset", "weight");
+  await page.locator("#group-keys").waitFor({ state: "detached" });
+  assert.deepEqual(await readFilter(), { focus: "args", state: "Failed" }, "after a removal");
+
   // Twelve tabs load over HTTP/1.1, and are live. With a stream for each tab, the seventh would
   // never get a connection.
   const tabs = [];

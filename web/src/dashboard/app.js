@@ -85,6 +85,9 @@ function runPage() {
   const $$ = (selector, root = document) => [...root.querySelectorAll(selector)];
   const parsePage = (html) => new DOMParser().parseFromString(html, "text/html");
 
+  // The property `id` of a form is its field with that name, if it has one.
+  const idOf = (node) => node.getAttribute?.("id");
+
   const scriptUrl = $("script").src;
   const liveIndicator = $("#live");
 
@@ -136,7 +139,7 @@ function runPage() {
     let newRowCount = 0;
     for (const nextBody of $$("tbody", nextPage)) {
       const nextSection = nextBody.closest("[id]");
-      const oldSection = nextSection && document.getElementById(nextSection.id);
+      const oldSection = nextSection && document.getElementById(idOf(nextSection));
       if (!oldSection) {
         continue;
       }
@@ -206,16 +209,17 @@ function runPage() {
   // Gives `old` the children of `next`, and reuses the old children that match.
   function morphChildren(old, next) {
     // Match rows and sections by id, so that they are reused even if their position has changed.
-    const childrenWithId = [...old.children].filter((child) => child.id);
-    const childrenById = new Map(childrenWithId.map((child) => [child.id, child]));
+    const childrenWithId = [...old.children].filter(idOf);
+    const childrenById = new Map(childrenWithId.map((child) => [idOf(child), child]));
 
     // All children before the cursor are up to date.
     let cursor = old.firstChild;
     for (const nextChild of [...next.childNodes]) {
       let oldChild;
-      if (nextChild.id) {
-        oldChild = childrenById.get(nextChild.id);
-      } else if (cursor && !cursor.id && cursor.nodeName === nextChild.nodeName) {
+      if (idOf(nextChild)) {
+        oldChild = childrenById.get(idOf(nextChild));
+        childrenById.delete(idOf(nextChild));
+      } else if (cursor && !idOf(cursor) && cursor.nodeName === nextChild.nodeName) {
         oldChild = cursor;
       }
 
@@ -224,8 +228,11 @@ function runPage() {
         continue;
       }
 
-      if (oldChild === cursor) {
-        cursor = cursor.nextSibling;
+      // An element that is moved loses the focus. So remove the nodes before it instead. Those that
+      // match a later child are inserted again.
+      if (oldChild.parentNode === old) {
+        removeSiblings(cursor, oldChild);
+        cursor = oldChild.nextSibling;
       } else {
         old.insertBefore(oldChild, cursor);
       }
@@ -233,10 +240,17 @@ function runPage() {
     }
 
     // Remove the old children that nothing has matched.
-    while (cursor) {
-      const leftover = cursor;
-      cursor = cursor.nextSibling;
-      leftover.remove();
+    removeSiblings(cursor, null);
+  }
+
+  // Removes `first` and the nodes after it, up to `end`, which stays. `null` stands for the end of
+  // their parent.
+  function removeSiblings(first, end) {
+    let node = first;
+    while (node !== end) {
+      const next = node.nextSibling;
+      node.remove();
+      node = next;
     }
   }
 
