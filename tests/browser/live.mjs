@@ -1,6 +1,6 @@
 // Pages follow the cluster, and do not disturb a user who works with them.
 import { appendFileSync } from "node:fs";
-import { assert, cli, enqueue, measured, test, ui, until } from "./support.mjs";
+import { assert, cli, enqueue, measured, press, test, ui, until } from "./support.mjs";
 
 const CHANGES = 100;
 
@@ -98,6 +98,16 @@ await test("live", async (open) => {
   await cli("group-keys", "shop.sync", "acme", "--unset", "weight");
   await page.locator("#group-keys").waitFor({ state: "detached" });
   assert.deepEqual(await readFilter(), { focus: "args", state: "Failed" }, "after a removal");
+
+  // An update just after an action shows its effect, although the page was cached just before.
+  const fetchPage = async () => (await context.request.get(page.url())).text();
+  for (const rate of ["5/s", "6/s", "7/s"]) {
+    await page.getByLabel("New rate").fill(rate);
+    await fetchPage();
+    await press(page, "Set the rate");
+    await page.getByText(`Overridden: rate ${rate}`).waitFor();
+    assert((await fetchPage()).includes(`<b>rate ${rate}</b>`), `an update undoes ${rate}`);
+  }
 
   // Twelve tabs load over HTTP/1.1, and are live. With a stream for each tab, the seventh would
   // never get a connection.

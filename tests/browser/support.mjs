@@ -88,6 +88,14 @@ const flags = [
   "--no-first-run",
 ];
 
+/** Prints the address of each open page, its notes, and whether its updates are live. */
+async function describePages(browser) {
+  for (const page of browser.contexts().flatMap((context) => context.pages())) {
+    const texts = await page.locator("#live, body > .note").allTextContents().catch(String);
+    console.log(page.url(), texts);
+  }
+}
+
 /** Runs a test with a browser, and fails on any error that a page reports. */
 export async function test(name, steps) {
   const names = ["chromium", "chromium-browser", "google-chrome"];
@@ -121,6 +129,8 @@ export async function test(name, steps) {
     console.log(`${name}: ok`);
   } catch (error) {
     console.log(`${name}: ${error.stack}`);
+    console.log(problems.join("\n"));
+    await describePages(browser);
     process.exitCode = 1;
   } finally {
     await browser.close();

@@ -150,7 +150,10 @@ async fn show_form(task: Option<Path<String>>, request: PageRequest) -> Response
 
 /// Handles a posted form. If that fails, responds with an error page.
 async fn submit_form(task: Option<Path<String>>, request: PageRequest, body: Body) -> Response {
-    match dispatch_form(task, &request, body).await {
+    let result = dispatch_form(task, &request, body).await;
+    request.ui.renders.expire_all();
+
+    match result {
         Ok(response) => response,
         Err(error) => error_page_response(&request, &error),
     }

@@ -6,6 +6,9 @@
 //! began. The first viewer who finds no fresh entry creates one and renders the page. Later viewers
 //! wait for that entry, and share its page or its error.
 //!
+//! The counter lags behind the cluster by up to three seconds. So an action of a viewer ends the
+//! freshness of all entries, or the next update of that viewer's page could seem to undo it.
+//!
 //! If a page cannot be rendered because of overload, rendering is not retried for each viewer.
 //! Instead, all viewers get the last successfully rendered page, with a note about its age. For
 //! that purpose, each entry inherits the last good page from the entry that it replaces.
@@ -52,6 +55,8 @@ struct Entry {
     began: Instant,
     /// Value of the change counter when rendering began.
     change: u64,
+    /// Whether a viewer has changed something since rendering began.
+    is_expired: AtomicBool,
     page: OnceCell<RenderResult>,
     /// The previous successfully rendered version of this page, and the time at which its rendering
     /// began.
@@ -131,7 +136,8 @@ impl PageCache {
     /// cached unless the cache is full.
     fn entry(&self, key: String, change: u64) -> Arc<Entry> {
         let is_fresh = |entry: &Arc<Entry>| {
-            entry.change >= change && entry.began.elapsed() < CACHED_PAGE_AGE_MAX
+            let is_recent = entry.change >= change && entry.began.elapsed() < CACHED_PAGE_AGE_MAX;
+            is_recent && !entry.is_expired.load(Ordering::Relaxed)
         };
 
         let mut entries = self.entries.lock();
@@ -147,12 +153,24 @@ impl PageCache {
             entries.retain(|_, entry| is_fresh(entry));
         }
 
-        let began = Instant::now();
-        let entry = Arc::new(Entry { began, change, page: OnceCell::new(), last_good_page });
+        let entry = Arc::new(Entry {
+            began: Instant::now(),
+            change,
+            is_expired: AtomicBool::new(false),
+            page: OnceCell::new(),
+            last_good_page,
+        });
         if entries.len() < PAGES_MAX {
             entries.insert(key, entry.clone());
         }
         entry
+    }
+
+    /// Has each page rendered again for its next viewer. Until then it still serves under overload.
+    pub(crate) fn expire_all(&self) {
+        for entry in self.entries.lock().values() {
+            entry.is_expired.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Returns how long the most recent page took to render.
