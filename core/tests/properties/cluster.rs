@@ -4,6 +4,7 @@
 //! The plans are those of `core::plan`. The calls around them follow the node: its API for clients'
 //! commands, and its ticker, spool release and janitor for the leader's own.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sched_core::alerts::notice::{Event, Notification, Stage};
@@ -18,8 +19,10 @@ use sched_core::history::ledger::{
 use sched_core::history::outcomes::outcome_at;
 use sched_core::history::revisions::read_revisions;
 use sched_core::ids::TaskRef;
+use sched_core::jobs::group_keys::GroupKeySettings;
 use sched_core::plan::{self, WorkerRequirements};
 use sched_core::run::WaitReason::{Absent, Blocked, Delayed, Needing, Ready};
+use sched_core::run::rate::Rate;
 use sched_core::run::reason::{NoRunReason, RunReason, StopReason};
 use sched_core::run::steps::{Step, StepState};
 use sched_core::run::{Run, RunOrigin, RunState};
@@ -48,10 +51,8 @@ impl Zones for Utc {
     }
 }
 
-/// Returns the policies that any task can have. Those of jobs have a model of their own, in
-/// `random/group_keys.rs`.
 pub(crate) fn policy_names() -> impl Iterator<Item = &'static str> {
-    POLICIES.iter().filter(|policy| !policy.is_only_for_jobs()).map(|policy| policy.name)
+    POLICIES.iter().map(|policy| policy.name)
 }
 
 /// Reads an instant as `explain` prints it.
@@ -270,12 +271,38 @@ impl Records {
             tries: status.policy.tries.max,
             may_overlap: status.policy.overlap == OverlapPolicy::Allow,
             group: status.policy.run.group.map(|group| (group.name, group.limit)),
+            concurrency: status.policy.concurrency,
+            each_group_key: state::GroupKey {
+                concurrency: status.policy.group_keys.concurrency,
+                rate: status.policy.group_keys.rate.map(show_rate),
+                ..state::GroupKey::default()
+            },
+            has_strict_order: status.policy.group_keys.is_ordered,
+            group_keys: self.show_group_keys(id),
             needs: status.policy.needs,
             counted_out_at: is_counted_out
                 .then(|| status.last_scheduled.map_or(-1, Timestamp::as_millis)),
             revision,
             definition: Definition(spec),
         }
+    }
+
+    fn show_group_keys(&self, id: u64) -> BTreeMap<String, state::GroupKey> {
+        let range = keys::GroupKey::with(TaskId(id)).all();
+        let records = self.all::<GroupKeySettings>(Table::Jobs, range, Record::GroupKeySettings);
+
+        let mut group_keys = BTreeMap::new();
+        for (key, settings) in records {
+            let (_, name) = keys::GroupKey::decode(&key).expect("a group key");
+            let shown = state::GroupKey {
+                weight: settings.weight,
+                concurrency: settings.concurrency,
+                rate: settings.rate.map(show_rate),
+                is_paused: settings.paused_since.is_some(),
+            };
+            group_keys.insert(name.to_owned(), shown);
+        }
+        group_keys
     }
 
     fn calendars(&self, spec: &TaskSpec) -> Calendars {
@@ -580,6 +607,8 @@ fn show_run(tables: &MemTables, run: &Run, sessions: &[&Session]) -> state::Run 
         origin,
         is_backfill: run.origin.is_backfill(),
         key: run.call_key().map(str::to_owned),
+        group_key: run.call.as_ref().and_then(|call| call.options.group_key.clone()),
+        turn: run.call.as_ref().map_or(0, |call| call.admission.turn),
         has_missed_deadline: matches!(run.reason, RunReason::Stopped(StopReason::Deadline(_))),
         is_catch_up: run.origin == RunOrigin::CatchUp,
         scheduled_at: run.scheduled_at.as_millis(),
@@ -595,7 +624,7 @@ fn show_run(tables: &MemTables, run: &Run, sessions: &[&Session]) -> state::Run 
         is_stopping: run.stopping.is_some(),
         needs_grant: matches!(run.state, RunState::Assigned { .. }),
         group: run.policy.group.clone().map(|group| (group.name, group.limit)),
-        rate: run.policy.rate.map(|rate| (rate.starts, rate.window_ms)),
+        rate: run.policy.rate.map(show_rate),
         rate_timer: run.rate_timer.map(Timestamp::as_millis),
         parent: run.parent().map(|parent| parent.number),
         is_parent: run.is_parent(),
@@ -604,6 +633,10 @@ fn show_run(tables: &MemTables, run: &Run, sessions: &[&Session]) -> state::Run 
         steps: steps.into_iter().map(|step| show_step(tables, run.id, step)).collect(),
         must_suspend: run.awaited_step().is_some(),
     }
+}
+
+fn show_rate(rate: Rate) -> (u32, i64) {
+    (rate.starts, rate.window_ms)
 }
 
 fn show_line(line: LedgerLineContent) -> Option<Outcome> {

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::policy_names;
-use crate::history::{History, SCHEDULES, STEP_VERBS, Timing, VERBS};
+use crate::history::{History, JOB_POLICY_VALUES, JOB_VERBS, SCHEDULES, STEP_VERBS, Timing, VERBS};
 use crate::world::{Event, Trace};
 
 type Pair = (&'static str, &'static str);
@@ -23,11 +23,7 @@ const JOIN: Pair = ("step-gather", "join");
 const NOT_FOR_JOBS: [&str; 6] = ["rename", "now", "at", "before", "after", "after_each"];
 
 /// Verbs and policies that are refused for some kinds of schedule, or with others.
-const IMPOSSIBLE: [(&str, &[&str]); 8] = [
-    ("call", &NOT_FOR_JOBS),
-    ("retry-calls", &NOT_FOR_JOBS),
-    ("cancel-calls", &NOT_FOR_JOBS),
-    ("dismiss-calls", &NOT_FOR_JOBS),
+const IMPOSSIBLE: [(&str, &[&str]); 4] = [
     ("rate", &["each_worker", "parallel", "stop_after"]),
     ("needs", &["now", "at", "before", "manual", "after", "after_each"]),
     ("backfill", &["now", "at", "before", "manual", "after", "after_each"]),
@@ -52,7 +48,10 @@ impl Coverage {
             missing
                 .extend(features.iter().chain(&SCHEDULES).filter(|b| a != *b).map(|b| pair(a, b)));
         }
-        for (verb, schedules) in IMPOSSIBLE {
+
+        let job_features = JOB_POLICY_VALUES.iter().map(|(name, _)| *name).chain(JOB_VERBS);
+        let impossible_for_jobs = job_features.map(|feature| (feature, &NOT_FOR_JOBS[..]));
+        for (verb, schedules) in IMPOSSIBLE.into_iter().chain(impossible_for_jobs) {
             missing.retain(|found| schedules.iter().all(|schedule| pair(verb, schedule) != *found));
         }
         missing.extend(STEP_VERBS.iter().map(|(verb, _)| (*verb, "effect")).chain([JOIN]));

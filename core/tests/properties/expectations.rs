@@ -58,6 +58,11 @@ pub(crate) const PROPERTIES: &[Property] = properties![
     call_is_never_dropped,
     calls_with_one_key_never_run_together,
     due_call_starts,
+    job_keeps_its_concurrency,
+    group_key_keeps_its_pause_and_concurrency,
+    group_key_keeps_its_rate,
+    group_key_keeps_strict_order,
+    group_keys_take_turns,
     calls_leave_the_schedule_alone,
     group_with_capacity_blocks_nothing,
     group_serves_regular_runs_first,
@@ -1005,12 +1010,16 @@ fn accepted_call_has_a_start_ahead(trace: &Trace) -> Verdict {
 /// deadline. No policy of the job's schedule drops it.
 fn call_is_never_dropped(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        for (key, _) in
+        for (key, run) in
             event.before.calls().filter(|(_, run)| !has_started(run) && !run.has_ended())
         {
+            let only = event.option("group_key");
+            let is_selected = only.is_none() || only == run.group_key.as_deref();
             let is_asked = match event.verb {
                 "cancel" => event.run() == Some(key),
-                "cancel-all" | "cancel-calls" | "dequeue" => event.task == Some(key.0),
+                "cancel-all" | "cancel-calls" | "dequeue" => {
+                    event.task == Some(key.0) && is_selected
+                }
                 _ => false,
             };
             let after = event.after.runs.get(&key);
@@ -1045,8 +1054,8 @@ fn calls_with_one_key_never_run_together(trace: &Trace) -> Verdict {
     })
 }
 
-/// A due call without a key waits only for a pause, its group or a worker. Neither `--overlap` nor
-/// `--needs` holds it back.
+/// A due call without a key waits only for a pause, its group, its own group key or a worker.
+/// Neither `--overlap` nor `--needs` holds it back.
 fn due_call_starts(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (key, run) in
@@ -1054,12 +1063,152 @@ fn due_call_starts(trace: &Trace) -> Verdict {
         {
             let is_held =
                 matches!(run.phase, Phase::Waiting | Phase::Needing(_) | Phase::Absent(_));
-            ensure!(
-                !is_held || event.after.tasks[&key.0].is_paused,
-                "call {} is {:?}",
-                run_word(key),
-                run.phase
-            );
+            let may_wait =
+                event.after.tasks[&key.0].is_paused || is_held_by_group_key(&event.after, key);
+            ensure!(!is_held || may_wait, "call {} is {:?}", run_word(key), run.phase);
+        }
+        Ok(())
+    })
+}
+
+/// Whether the pause or a limit of its group key lets a call wait.
+fn is_held_by_group_key(state: &State, call: RunKey) -> bool {
+    let job = &state.tasks[&call.0];
+    let limits = job.limits_of(&state.runs[&call].group_key);
+    let siblings = || state.calls_of_group_key(call);
+
+    let is_admitted = |run: &Run| matches!(run.phase, Phase::Ready | Phase::Blocked);
+    let has_place = |run: &&Run| {
+        let keeps_order = job.has_strict_order && is_interrupted(run);
+        is_admitted(run) || run.phase == Phase::Executing || keeps_order
+    };
+    let taken = siblings().filter(has_place).count();
+    let is_full = limits.concurrency.is_some_and(|limit| taken >= limit as usize);
+
+    let will_wake = siblings().any(|run| is_admitted(run) || run.rate_timer > Some(state.now));
+    limits.is_paused || is_full || (limits.rate.is_some() && will_wake)
+}
+
+/// Whether a run has had an attempt, and waits for the time of its next one.
+fn is_interrupted(run: &Run) -> bool {
+    run.attempts > 0 && matches!(run.phase, Phase::Delayed(_))
+}
+
+fn started_calls(event: &Event) -> impl Iterator<Item = (RunKey, &Run)> {
+    event.started_runs().filter(|(_, run)| run.origin == Origin::Call)
+}
+
+/// A job's `concurrency` counts all its calls, whatever their group keys.
+fn job_keeps_its_concurrency(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (key, call) in started_calls(event) {
+            let Some(limit) = event.after.tasks[&key.0].concurrency else { continue };
+
+            // Calls that have started before an update may be in another group, or in none.
+            let group = call.group.as_ref().map(|(name, _)| name);
+            let is_counted = |(other, run): &(RunKey, &Run)| {
+                let is_in_group = run.group.as_ref().map(|(name, _)| name) == group;
+                other.0 == key.0 && run.phase == Phase::Executing && is_in_group
+            };
+            let count = event.after.calls().filter(is_counted).count();
+            ensure!(count <= limit as usize, "call {} is one of {count}", run_word(key));
+        }
+        Ok(())
+    })
+}
+
+/// No call starts while its group key is paused, or has as many calls at once as it may.
+fn group_key_keeps_its_pause_and_concurrency(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (key, call) in started_calls(event) {
+            let word = run_word(key);
+            let limits = event.after.tasks[&key.0].limits_of(&call.group_key);
+            ensure!(!limits.is_paused, "call {word} starts while its group key is paused");
+
+            let siblings = event.after.calls_of_group_key(key);
+            let count = siblings.filter(|run| run.phase == Phase::Executing).count();
+            let is_allowed = limits.concurrency.is_none_or(|limit| count <= limit as usize);
+            ensure!(is_allowed, "call {word} is one of {count} of its group key");
+        }
+        Ok(())
+    })
+}
+
+/// No call starts while its group key has had all starts of its rate within the window. Only the
+/// starts under the present rate count.
+fn group_key_keeps_its_rate(trace: &Trace) -> Verdict {
+    let mut starts: BTreeMap<_, Vec<i64>> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        let now = event.after.now;
+        for (key, call) in started_calls(event) {
+            let rate = event.after.tasks[&key.0].limits_of(&call.group_key).rate;
+            let Some((most, window_ms)) = rate else { continue };
+
+            let times = starts.entry((key.0, &call.group_key, rate)).or_default();
+            times.push(now);
+            times.retain(|at| now - at < window_ms);
+            ensure!(times.len() <= most as usize, "{:?} has starts at {times:?}", call.group_key);
+        }
+        Ok(())
+    })
+}
+
+/// In strict order, a new call does not start while another call of its group key waits for its
+/// next attempt.
+fn group_key_keeps_strict_order(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (key, call) in started_calls(event) {
+            let is_ordered = event.after.tasks[&key.0].has_strict_order && call.group_key.is_some();
+            if is_ordered && call.attempts == 1 {
+                let passes = event.after.calls_of_group_key(key).any(is_interrupted);
+                ensure!(!passes, "call {} passes one that has started", run_word(key));
+            }
+        }
+        Ok(())
+    })
+}
+
+/// While a group key has a ready call, each other key starts new calls for at most two rounds. A
+/// call that leaves the line without a start can cost its key one more round.
+fn group_keys_take_turns(trace: &Trace) -> Verdict {
+    // For each job and key: the calls that have left the line, and the starts of each other key.
+    let mut lost_turns: BTreeMap<_, u32> = BTreeMap::new();
+    let mut passed_by: BTreeMap<_, BTreeMap<_, u32>> = BTreeMap::new();
+
+    for_each_event(trace, |event| {
+        let is_in_line = |run: &Run| matches!(run.phase, Phase::Ready | Phase::Blocked);
+        for (key, old) in event.before.calls().filter(|(_, run)| is_in_line(run)) {
+            let stays = event.after.runs.get(&key).is_some_and(|new| {
+                new.group_key == old.group_key && (is_in_line(new) || new.phase == Phase::Executing)
+            });
+            *lost_turns.entry((key.0, &old.group_key)).or_default() += u32::from(!stays);
+        }
+
+        let waiting: BTreeSet<_> = event
+            .after
+            .calls()
+            .filter(|(_, run)| run.phase == Phase::Ready && !run.workers.is_empty())
+            .map(|(key, run)| (key.0, &run.group_key))
+            .collect();
+        passed_by.retain(|waiter, _| waiting.contains(waiter));
+
+        for (key, call) in started_calls(event) {
+            passed_by.remove(&(key.0, &call.group_key));
+            let weight = event.after.tasks[&key.0].limits_of(&call.group_key).weight.unwrap_or(1);
+
+            let is_passed = |(job, group_key): &&(u64, &Option<String>)| {
+                *job == key.0 && **group_key != call.group_key && call.attempts == 1
+            };
+            for waiter in waiting.iter().filter(is_passed) {
+                let starts = passed_by.entry(*waiter).or_default().entry(&call.group_key);
+                let starts = starts.and_modify(|count| *count += 1).or_insert(1);
+                let rounds_max = 2 + lost_turns.get(waiter).copied().unwrap_or(0);
+                ensure!(
+                    *starts <= rounds_max * weight,
+                    "{waiter:?} waits for {starts} calls of {:?}",
+                    call.group_key
+                );
+            }
         }
         Ok(())
     })

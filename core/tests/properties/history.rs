@@ -56,6 +56,18 @@ pub(crate) const POLICY_VALUES: &[(&str, &[&str])] = &[
     ("needs", &["#0,#3", "#0", "#1", "#0,#1", "#0,#1,#4", "#1,#2,#4"]),
 ];
 
+/// Values of the policies that only jobs can have.
+pub(crate) const JOB_POLICY_VALUES: &[(&str, &[&str])] = &[
+    ("concurrency", &["1", "2", "3"]),
+    ("group_key_concurrency", &["1", "1", "2"]),
+    ("group_key_rate", &["1/2s", "2/2s"]),
+    ("group_key_ordered", &["true"]),
+];
+
+/// The verbs that only apply to jobs.
+pub(crate) const JOB_VERBS: [&str; 5] =
+    ["call", "retry-calls", "cancel-calls", "dismiss-calls", "update-group-key"];
+
 pub(crate) const SCHEDULES: [&str; 9] =
     ["now", "at", "before", "every", "cron", "rrule", "manual", "after", "after_each"];
 
@@ -85,6 +97,7 @@ pub(crate) const VERBS: &[(&str, u64)] = &[
     ("retry-calls", 4),
     ("cancel-calls", 3),
     ("dismiss-calls", 3),
+    ("update-group-key", 8),
     ("cancel", 4),
     ("cancel-all", 2),
     ("cancel-backfills", 2),
@@ -138,6 +151,7 @@ const PREPARATIONS: &[(&str, &[&str])] = &[
     ("cancel-calls", &["call"]),
     ("retry-calls", &["tries=1", "call", "dispatch", "fail"]),
     ("dismiss-calls", &["tries=1", "call", "dispatch", "fail"]),
+    ("update-group-key", &["call", "call"]),
     ("cancel-backfills", &["backfill"]),
     ("retry", &["run", "dispatch", "fail"]),
     ("resolve", &["delivery=at-most-once", "run", "dispatch", "lose"]),
@@ -185,6 +199,18 @@ pub(crate) struct Step {
     pub(crate) policies: Words,
 }
 
+impl Step {
+    /// Returns the group key of a verb for calls. One key is much busier than the others.
+    pub(crate) fn group_key(&self) -> Option<&'static str> {
+        match self.name {
+            "a" | "b" | "c" | "d" => Some("ann"),
+            "e" | "f" => Some("bob"),
+            "g" => Some("eve"),
+            _ => None,
+        }
+    }
+}
+
 #[derive(Clone)]
 pub(crate) struct History {
     pub(crate) unit_ms: i64,
@@ -200,9 +226,8 @@ pub(crate) fn generate(seed: u64) -> History {
     let mut verbs = Vec::new();
     let has_jobs = rng.one_in(4);
     let step_verbs = if seed.is_multiple_of(3) { STEP_VERBS } else { &[] };
-    for (verb, weight) in
-        VERBS.iter().chain(step_verbs).filter(|(verb, _)| has_jobs || !verb.contains("call"))
-    {
+    let is_possible = |(verb, _): &&(&str, u64)| has_jobs || !JOB_VERBS.contains(verb);
+    for (verb, weight) in VERBS.iter().chain(step_verbs).filter(is_possible) {
         let is_needed =
             ["submit", "worker-comes", "dispatch", "start", "wait", "call"].contains(verb);
         let factor = rng.one_of([0, 1, 1, 1, 3]).max(is_needed.into());
@@ -219,8 +244,10 @@ pub(crate) fn generate(seed: u64) -> History {
         &["needs", "needs_all"],
         &["needs", "keep_for", "keep_finished"],
     ]);
-    let policies = POLICY_VALUES.iter().filter(|(name, _)| {
-        let is_central = ["overlap", "tries", "group", "delivery"].contains(name);
+    let job_policies = if has_jobs { JOB_POLICY_VALUES } else { &[] };
+    let policies = POLICY_VALUES.iter().chain(job_policies).filter(|(name, _)| {
+        let is_for_jobs = job_policies.iter().any(|(policy, _)| policy == name);
+        let is_central = is_for_jobs || ["overlap", "tries", "group", "delivery"].contains(name);
         together.contains(name) || rng.one_in(if is_central { 2 } else { share })
     });
     let mut generator = Generator {
@@ -393,6 +420,9 @@ impl Generator {
         }
         if has(&words, "delivery", "at-most") && !has(&words, "tries", "1") {
             words.remove(self.rng.one_of(["tries", "delivery"]));
+        }
+        if words.contains_key("group_key_ordered") && has(&words, "group_key_concurrency", "2") {
+            words.remove(self.rng.one_of(["group_key_ordered", "group_key_concurrency"]));
         }
         if !has(&words, "missed", "all") && words.contains_key("catch_up_every") {
             words.remove("missed");

@@ -70,7 +70,8 @@ fn play_side_by_side(
 
 #[test]
 fn every_policy_has_values_to_generate() {
-    let generated: BTreeSet<_> = history::POLICY_VALUES.iter().map(|(name, _)| *name).collect();
+    let values = history::POLICY_VALUES.iter().chain(history::JOB_POLICY_VALUES);
+    let generated: BTreeSet<_> = values.map(|(name, _)| *name).collect();
     assert_eq!(generated, cluster::policy_names().collect(), "see POLICY_VALUES");
 }
 

@@ -45,6 +45,13 @@ impl State {
     pub(crate) fn calls(&self) -> impl Iterator<Item = (RunKey, &Run)> {
         self.runs.iter().filter(|(_, run)| run.origin == Origin::Call).map(|(key, run)| (*key, run))
     }
+
+    /// Returns the calls that have the job and the group key of `call`, including itself.
+    pub(crate) fn calls_of_group_key(&self, call: RunKey) -> impl Iterator<Item = &Run> {
+        let group_key = &self.runs[&call].group_key;
+        let calls_of_job = self.calls().filter(move |(key, _)| key.0 == call.0);
+        calls_of_job.map(|(_, run)| run).filter(move |run| run.group_key == *group_key)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,6 +86,13 @@ pub(crate) struct Task {
     pub(crate) tries: u32,
     pub(crate) may_overlap: bool,
     pub(crate) group: Option<(String, u32)>,
+    /// Maximum number of a job's calls at once.
+    pub(crate) concurrency: Option<u32>,
+    /// The limits that a job states for each group key.
+    pub(crate) each_group_key: GroupKey,
+    pub(crate) has_strict_order: bool,
+    /// What an operator has set for single group keys.
+    pub(crate) group_keys: BTreeMap<String, GroupKey>,
     /// Names of the tasks that it needs.
     pub(crate) needs: Vec<String>,
     /// Its last occurrence, once `--count` is used up.
@@ -101,6 +115,29 @@ impl Task {
     pub(crate) fn is_up_to_date(&self, now: i64) -> bool {
         !self.is_paused && self.next.is_none_or(|next| next > now)
     }
+
+    /// Returns what holds for the calls with a group key, by docs/guides/customers.md.
+    pub(crate) fn limits_of(&self, group_key: &Option<String>) -> GroupKey {
+        let Some(group_key) = group_key else { return GroupKey::default() };
+        let own = self.group_keys.get(group_key).copied().unwrap_or_default();
+
+        let concurrency = own.concurrency.or(self.each_group_key.concurrency);
+        GroupKey {
+            concurrency: if self.has_strict_order { Some(1) } else { concurrency },
+            rate: own.rate.or(self.each_group_key.rate),
+            ..own
+        }
+    }
+}
+
+/// The settings of a group key.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub(crate) struct GroupKey {
+    pub(crate) weight: Option<u32>,
+    pub(crate) concurrency: Option<u32>,
+    /// Starts, and the window in milliseconds.
+    pub(crate) rate: Option<(u32, i64)>,
+    pub(crate) is_paused: bool,
 }
 
 /// The outcome of one or several occurrences.
@@ -159,6 +196,9 @@ pub(crate) struct Run {
     pub(crate) is_catch_up: bool,
     /// Key of a call.
     pub(crate) key: Option<String>,
+    pub(crate) group_key: Option<String>,
+    /// Place of a call in the order in which the dispatcher serves its job. Properties ignore it.
+    pub(crate) turn: u64,
     pub(crate) scheduled_at: i64,
     /// The scheduled time that its action learns: for a follower, that of the run that it follows.
     pub(crate) day: i64,

@@ -24,6 +24,20 @@ pub(crate) const RELEASED: &str = "# released";
 /// Mark after which all runs have had workers and time to end.
 pub(crate) const ENDED: &str = "# ended";
 
+/// What the verb `update-group-key` can change.
+const GROUP_KEY_CHANGES: [&str; 10] = [
+    "paused=true",
+    "paused=false",
+    "paused=false",
+    "weight=2",
+    "weight=3",
+    "concurrency=1",
+    "concurrency=2",
+    "rate=1/2s",
+    "weight=- concurrency=- rate=-",
+    "weight=- concurrency=- rate=- paused=false",
+];
+
 /// One line of the script, with the states around it.
 pub(crate) struct Event {
     /// Verb of the step; empty for the leader's duties.
@@ -52,6 +66,11 @@ impl Event {
     pub(crate) fn run(&self) -> Option<RunKey> {
         let (task, number) = self.line.split(' ').nth(1)?.split_once(':')?;
         task.parse().ok().zip(number.parse().ok())
+    }
+
+    /// Returns the value of an option of the line.
+    pub(crate) fn option(&self, name: &str) -> Option<&str> {
+        self.line.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
     }
 
     /// Returns the tasks that exist before and after.
@@ -417,6 +436,7 @@ impl World {
         let run =
             |fits: fn(&Run) -> bool| self.choose_run(step, fits).map(|(key, _)| run_word(key));
         let flag = |word: &str| if step.flag { format!(" {word}") } else { String::new() };
+        let group_key = step.group_key().map(|key| format!(" group_key={key}")).unwrap_or_default();
         let line = match step.verb {
             "submit-again" | "update-schedule" | "update-policy" | "rename" => {
                 match step.verb {
@@ -460,15 +480,19 @@ impl World {
             }
             "pause" => format!("pause {id}{}", flag(&format!("until={}", now + step.duration_ms))),
             "resume" => records.plan_resume(id, now).filter(|_| task.is_paused)?,
-            "run" | "cancel-all" | "retry-calls" | "cancel-calls" | "dismiss-calls" => {
-                format!("{} {id}", step.verb)
+            "run" | "cancel-all" | "retry-calls" | "dismiss-calls" => format!("{} {id}", step.verb),
+            "cancel-calls" if step.flag => format!("cancel-calls {id}{group_key}"),
+            "cancel-calls" => format!("cancel-calls {id}"),
+            "update-group-key" => {
+                let change = GROUP_KEY_CHANGES[step.choice % GROUP_KEY_CHANGES.len()];
+                format!("group-key {id} {} {change}", step.group_key()?)
             }
             // The name of a dequeued job may belong to another one by now.
             "call" if file.is_dequeued => return None,
             "call" => {
-                let options = ["count=1", "count=3", "key=k", "key=k replace"][step.choice % 4];
+                let options = ["count=1", "count=4", "key=k", "key=k replace"][step.choice % 4];
                 let due = flag(&format!("at={}", now + step.duration_ms));
-                format!("call {} namespace={} {options}{due}", file.name, file.namespace)
+                format!("call {} namespace={} {options}{due}{group_key}", file.name, file.namespace)
             }
             "cancel-backfills" => format!("cancel-all {id} backfills"),
             "cancel" => format!("cancel {}", run(|run| !run.has_ended())?),
@@ -695,9 +719,9 @@ impl World {
         }
         for _ in 0..ROUNDS_MAX {
             let state = self.state.clone();
-            let mut ready = state.runs.iter().filter(|(_, run)| run.phase == Phase::Ready);
-            let Some((key, run)) = ready.find(|(_, run)| run.is_parent || !run.workers.is_empty())
-            else {
+            let ready = state.runs.iter().filter(|(_, run)| run.phase == Phase::Ready);
+            let served = ready.filter(|(_, run)| run.is_parent || !run.workers.is_empty());
+            let Some((key, run)) = served.min_by_key(|(key, run)| (key.0, run.turn)) else {
                 self.apply("", None, DISPATCHED.to_owned());
                 return;
             };
@@ -777,6 +801,11 @@ impl World {
             let line = self.state.records.plan_resume(*id, self.now).expect("a task");
             self.apply("", Some(*id), line);
         }
+        for (id, task) in &start.tasks {
+            for (name, _) in task.group_keys.iter().filter(|(_, key)| key.is_paused) {
+                self.apply("", Some(*id), format!("group-key {id} {name} paused=false"));
+            }
+        }
         let mut idle_rounds = 0;
         let mut has_stalled = false;
         for _ in 0..ENDING_ROUNDS_MAX {
@@ -819,7 +848,7 @@ impl World {
                     None
                 }
                 Phase::Delayed(until) | Phase::Needing(until) | Phase::Absent(until) => Some(until),
-                Phase::Blocked => run.rate_timer,
+                Phase::Blocked | Phase::Waiting => run.rate_timer,
                 _ => None,
             });
             let end = delays.max().unwrap_or(self.now).max(self.now);
