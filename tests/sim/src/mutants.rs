@@ -34,11 +34,19 @@ pub enum Mutant {
     CrashFailsNeighbours,
     /// A polling worker keeps an exclusive job beyond its lease.
     ExclusiveJobKept,
+    /// The group key of a call is lost on its way.
+    GroupKeyDropped,
+    /// The limit on a job's calls at once arrives ten times as high.
+    JobConcurrencyRaised,
+    /// The limit on each group key's calls at once arrives ten times as high.
+    GroupKeyConcurrencyRaised,
+    /// The rate of each group key arrives ten times as high.
+    GroupKeyRateRaised,
 }
 
 impl Mutant {
     /// All of them.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 19] = [
         Self::FsyncSkipped,
         Self::AckBeforeCommit,
         Self::TokenIgnored,
@@ -54,5 +62,9 @@ impl Mutant {
         Self::PrefetchDropped,
         Self::CrashFailsNeighbours,
         Self::ExclusiveJobKept,
+        Self::GroupKeyDropped,
+        Self::JobConcurrencyRaised,
+        Self::GroupKeyConcurrencyRaised,
+        Self::GroupKeyRateRaised,
     ];
 }

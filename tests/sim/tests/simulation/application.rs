@@ -148,9 +148,13 @@ impl Application {
 
 impl Scenario {
     pub(crate) async fn publish_jobs(&self) {
+        self.publish(publish_request()).await;
+    }
+
+    pub(crate) async fn publish(&self, request: v1::ApplyAppRequest) {
         let publish = async || {
             let mut client = self.client(&*self.leader().await);
-            client.apply_app(publish_request()).await.is_ok()
+            client.apply_app(request.clone()).await.is_ok()
         };
         self.wait_until("the jobs are published", PATIENCE, publish).await;
     }

@@ -24,6 +24,7 @@ use sched_sim::{Environment, Port, SeededRng, client_address, env};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
+use crate::customers::random_customer_calls;
 use crate::faults::FaultFocus;
 use crate::jobs::{JobHistory, new_call, random_job, task_in_queue};
 
@@ -352,28 +353,34 @@ impl Client {
     }
 
     async fn call_job(&mut self) {
-        let job = random_job(&mut self.chance);
-        let asked_ms = self.env.now_ms();
-        let request = EnqueueRequest {
-            request: self.new_request_key(),
-            namespace: String::new(),
-            calls: vec![new_call(job)],
+        let calls = if self.chance.chance_permille(100) {
+            random_customer_calls(&mut self.chance)
+        } else {
+            vec![new_call(random_job(&mut self.chance))]
         };
+        let job = calls[0].job.clone();
+
+        let asked_ms = self.env.now_ms();
+        let request =
+            EnqueueRequest { request: self.new_request_key(), namespace: String::new(), calls };
         let enqueue = move |mut client: SchedulerClient<Channel>| {
             let request = request.clone();
             async move { Ok(client.enqueue(request).await?.into_inner()) }
         };
-        let run = match self.call("enqueue", enqueue).await {
-            Ok(reply) => RunId::new(TaskId(reply.runs[0].task), reply.runs[0].number),
+        let runs = match self.call("enqueue", enqueue).await {
+            Ok(reply) => reply.runs,
             Err(failure) => {
                 return self
                     .env
                     .record_finding(format!("a call of {job} was refused: {}", failure.message));
             }
         };
-        self.answers.jobs.record_call(run, asked_ms);
+
+        for run in &runs {
+            self.answers.jobs.record_call(RunId::new(TaskId(run.task), run.number), asked_ms);
+        }
         if self.operator && self.chance.chance_permille(100) {
-            self.pause_and_resume(run.task).await;
+            self.pause_and_resume(TaskId(runs[0].task)).await;
         }
     }
 

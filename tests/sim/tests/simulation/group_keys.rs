@@ -32,11 +32,7 @@ impl Scenario {
         for task in &mut request.tasks {
             task.policy = policies.iter().map(|(name, value)| Param::new(*name, *value)).collect();
         }
-        let publish = async || {
-            let mut client = self.client(&*self.leader().await);
-            client.apply_app(request.clone()).await.is_ok()
-        };
-        self.wait_until("the jobs are published", PATIENCE, publish).await;
+        self.publish(request).await;
 
         for (group_key, count) in backlogs {
             let call = v1::NewCall { group_key: Some((*group_key).to_owned()), ..new_call(JOB) };

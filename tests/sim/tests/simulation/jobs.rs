@@ -16,6 +16,8 @@ use sched_proto::v1::{
 };
 use sched_sim::{Environment, Mutant, SeededRng, env};
 
+use crate::customers::{CUSTOMER_JOBS, check_customers, customer_policies, exceeds_concurrency};
+
 pub(crate) const QUEUE: &str = "jobs";
 const APP: &str = "shop";
 /// The job that crashes its worker.
@@ -43,7 +45,8 @@ pub(crate) fn new_call(job: &str) -> NewCall {
 /// Returns the request with which a worker publishes all jobs.
 pub(crate) fn publish_request() -> ApplyAppRequest {
     let define = |job: &str| {
-        let policy = task_in_queue(job, String::new()).policy;
+        let mut policy = task_in_queue(job, String::new()).policy;
+        policy.extend(customer_policies(job));
         let action = WorkerAction { queue: QUEUE.to_owned(), ..WorkerAction::default() };
         TaskSpec {
             name: Some(format!("{APP}.{job}")),
@@ -54,7 +57,8 @@ pub(crate) fn publish_request() -> ApplyAppRequest {
             ..TaskSpec::default()
         }
     };
-    let tasks = BTreeSet::from(JOBS).into_iter().chain([POISON]).map(define).collect();
+    let jobs = BTreeSet::from(JOBS).into_iter().chain([POISON]).chain(CUSTOMER_JOBS);
+    let tasks = jobs.map(define).collect();
     ApplyAppRequest { namespace: "default".into(), app: APP.into(), version: "v1".into(), tasks }
 }
 
@@ -78,6 +82,13 @@ pub(crate) fn task_in_queue(job: &str, mark: String) -> TaskSpec {
         policy,
         ..TaskSpec::default()
     }
+}
+
+/// Returns the first starts that are more than `per_second` within a second.
+pub(crate) fn find_excess_starts(mut times_ms: Vec<i64>, per_second: usize) -> Option<Vec<i64>> {
+    times_ms.sort_unstable();
+    let is_too_fast = |starts: &&[i64]| starts[per_second] - starts[0] < 1000;
+    times_ms.windows(per_second + 1).find(is_too_fast).map(Vec::from)
 }
 
 /// What callers and workers have seen, in true time.
@@ -105,7 +116,7 @@ impl JobHistory {
         *newest = asked_ms.max(*newest);
     }
 
-    /// Records a start, and checks that a job with a key or a limit of 1 runs once at a time.
+    /// Records a start, and checks the keys and the limits on calls at once.
     pub(crate) fn record_start(
         &self,
         env: &Environment,
@@ -113,9 +124,9 @@ impl JobHistory {
         job: &str,
     ) {
         let mut inner = self.0.lock();
-        if matches!(job, "single" | "keep" | "replace")
-            && inner.running.values().any(|other| other == job)
-        {
+        let runs_alone = matches!(job, "single" | "keep" | "replace");
+        let has_rival = runs_alone && inner.running.values().any(|other| other == job);
+        if has_rival || exceeds_concurrency(job, inner.running.values()) {
             env.record_finding(format!("run {run} starts beside another call of {job}"));
         }
         inner.running.insert(token, job.to_owned());
@@ -138,11 +149,12 @@ impl JobHistory {
     }
 
     /// Checks that each call has run after it was made, that no crash has failed a healthy job, and
-    /// that the rate has held. Returns the number of prefetched attempts.
+    /// that rates and turns have held. Returns the number of prefetched attempts.
     pub(crate) fn check(&self, env: &Environment, view: &impl View) -> Result<u64, StorageFault> {
         let inner = self.0.lock();
         let mut rated_ms = Vec::new();
         let mut prefetched = 0;
+        let mut runs = Vec::new();
         for (id, asked_ms) in &inner.calls {
             let Some(run) = read_record::<Run>(view, &Key::Run(*id))? else {
                 env.record_finding(format!("the call {id} was acknowledged, and has no run"));
@@ -168,12 +180,13 @@ impl JobHistory {
                 prefetched += u64::from(attempt.is_prefetched);
                 rated_ms.extend(run.rate().map(|_| attempt.assigned_at.as_millis()));
             }
+            runs.push(run);
         }
-        rated_ms.sort_unstable();
-        let is_too_fast = |starts: &&[i64]| starts[RATE_PER_SECOND] - starts[0] < 1000;
-        if let Some(starts) = rated_ms.windows(RATE_PER_SECOND + 1).find(is_too_fast) {
+
+        if let Some(starts) = find_excess_starts(rated_ms, RATE_PER_SECOND) {
             env.record_finding(format!("the starts at {starts:?} exceed their rate"));
         }
+        check_customers(env, &runs);
         Ok(prefetched)
     }
 }

@@ -18,6 +18,7 @@ mod application;
 mod client;
 mod clock_steps;
 mod crowds;
+mod customers;
 mod faults;
 mod full_disks;
 mod greedy_workers;
@@ -132,7 +133,7 @@ fn a_seed_replays_to_the_same_trace() {
 
 /// Seeds that caught each mutant. They are tried first, to save time. After a change of the
 /// simulation they are like any others.
-const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 11] = [
+const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 14] = [
     (Mutant::FsyncSkipped, 2_433_363_436),
     (Mutant::AckBeforeCommit, 2_433_363_436),
     (Mutant::TokenIgnored, 1_953_943_434),
@@ -144,6 +145,9 @@ const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 11] = [
     (Mutant::DedupDropped, 2_433_363_436),
     (Mutant::DrainOutOfOrder, 2_433_363_436),
     (Mutant::ExclusiveJobKept, 8),
+    (Mutant::GroupKeyDropped, 7),
+    (Mutant::GroupKeyConcurrencyRaised, 7),
+    (Mutant::GroupKeyRateRaised, 15),
 ];
 
 // Tier: prove.
