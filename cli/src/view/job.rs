@@ -85,13 +85,15 @@ fn format_job_summary(job: &v1::Job) -> String {
 
     let outlook = match job.drained_in_ms {
         Some(ms) => format!("gone in {}", format_duration(ms)),
+        None if job.paused_group_keys > 0 => "no end in sight".to_owned(),
         None => "not shrinking".to_owned(),
     };
     let backlog = job.oldest_unix_ms.map(|due| format!("{} old, {outlook}", format_age(due)));
     let versions =
         (job.versions > 1).then(|| format!("{}; new options hold once they agree", job.versions));
     let group_keys = (job.configured_group_keys > 0).then(|| {
-        format!("{} with settings; `schedcli group-keys` lists them", job.configured_group_keys)
+        let v1::Job { configured_group_keys: all, paused_group_keys: paused, .. } = job;
+        format!("{all} with settings, {paused} of them paused; `schedcli group-keys` lists them")
     });
 
     format_key_values(&[

@@ -6,6 +6,8 @@
 //!
 //! Calls without a group key take turns like one more key, but have no limits of their own.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::lanes::{Lane, LaneColumn, LaneCounts};
@@ -13,7 +15,7 @@ use crate::error::{Rejection, StorageFault, reject_if};
 use crate::ids::TaskId;
 use crate::limits::{GROUP_KEY_WEIGHT_MAX, GROUP_LIMIT_MAX};
 use crate::run::rate::Rate;
-use crate::tables::{Key, View, keys, read_record};
+use crate::tables::{Key, Table, View, decode_record, keys, read_record};
 use crate::task::TaskStatus;
 use crate::time::Timestamp;
 
@@ -174,6 +176,27 @@ pub fn start_log_name(task: TaskId, group_key: &str) -> String {
     format!("{task}\u{1f}{group_key}")
 }
 
+/// Reads the settings of a job's group keys, or of `only` one.
+///
+/// # Errors
+/// Fails if the tables cannot be read.
+pub fn read_settings(
+    view: &impl View,
+    task: TaskId,
+    status: &TaskStatus,
+    only: Option<&str>,
+) -> Result<BTreeMap<String, GroupKeySettings>, StorageFault> {
+    let count = status.job.as_ref().map_or(0, |job| job.configured_group_keys);
+    let (from, to) = keys::GroupKey::with(task).matching(only);
+
+    let mut settings = BTreeMap::new();
+    for (key, value) in view.scan(Table::Jobs, &from, &to, count as usize)? {
+        let (_, group_key) = keys::GroupKey::parts(&key)?;
+        settings.insert(group_key.to_owned(), decode_record(Table::Jobs, &key, &value)?);
+    }
+    Ok(settings)
+}
+
 /// Reads the lanes of a group key, each with its id. [`crate::limits::LANES_PER_GROUP_KEY_MAX`]
 /// bounds their number.
 ///
@@ -190,4 +213,20 @@ pub fn read_lanes(
         lanes.push((id, lane));
     }
     Ok(lanes)
+}
+
+/// Returns the numbers of calls in all lanes of a group key.
+///
+/// # Errors
+/// Fails if the tables cannot be read.
+pub fn read_counts(
+    view: &impl View,
+    task: TaskId,
+    group_key: &str,
+) -> Result<LaneCounts, StorageFault> {
+    let mut counts = LaneCounts::default();
+    for (_, lane) in read_lanes(view, task, group_key)? {
+        counts += lane.counts;
+    }
+    Ok(counts)
 }

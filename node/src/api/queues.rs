@@ -108,7 +108,8 @@ fn queue_to_wire(
         let jobs = keys::Job::with(namespace).with(name).scan(view, JOBS_PER_QUEUE_MAX)?;
         for (job_key, _) in jobs {
             let (_, _, task) = keys::Job::parts(&job_key)?;
-            due_times.extend(oldest_waiting_call(view, task)?);
+            let oldest = oldest_waiting_call(view, task)?;
+            due_times.extend(oldest.map(|call| call.due_since().as_millis()));
         }
     }
 

@@ -9,19 +9,21 @@
 //! * The *rates* at which calls arrive and end are averaged over the job's [`JobMinute`] records of
 //!   this minute and the one before.
 //! * The time until the backlog is empty is the number of waiting calls, divided by how many more
-//!   calls end than arrive.
+//!   calls end than arrive. A group key with a rate limit can need longer for its own calls.
 //! * The oldest waiting call is searched only at the fronts of a few lanes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sched_core::access::Access;
 use sched_core::history::minute::{MINUTE_MS, start_of_minute};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::jobs::calls::{ALL_POSITIONS, FailureCause, Order, scan_calls};
+use sched_core::jobs::group_keys::{GroupKeyLimits, GroupKeySettings, read_counts, read_settings};
 use sched_core::jobs::histogram::Histogram;
 use sched_core::jobs::lanes::{Lane, LaneId};
 use sched_core::jobs::{CallStage, JobMinute, ReleaseId};
 use sched_core::plan::WorkerRequirements;
+use sched_core::run::Run;
 use sched_core::tables::{Key, View, keys, read_record};
 use sched_core::task::{PolicySpec, Task, TaskStatus};
 use sched_core::workers::session::Session;
@@ -35,6 +37,10 @@ use crate::state;
 /// Maximum number of lanes that are searched for a job's oldest waiting call.
 const SEARCHED_LANES_MAX: usize = 16;
 
+/// Maximum number of group keys with a pause or a rate of their own whose backlogs are read for the
+/// time until a job's backlog is empty.
+const SLOW_GROUP_KEYS_MAX: usize = 256;
+
 /// Time over which the percentiles of waits and durations are taken.
 const PERCENTILE_WINDOW_MS: i64 = 60 * MINUTE_MS;
 
@@ -46,6 +52,10 @@ const RATE_WINDOW_MS_MIN: i64 = 5000;
 /// time* is the time since the newest call, and the estimate assumes at most this many arrivals per
 /// quiet time. For example, after 30 quiet seconds it assumes at most 10 calls per minute.
 const ARRIVALS_PER_QUIET_TIME_MAX: u64 = 5;
+
+/// Caps that rate too, for a job whose other calls keep arriving after a burst. The estimate
+/// assumes at most twice the rate at which this many newest calls have arrived.
+const RECENT_ARRIVALS: u64 = 20;
 
 /// The calls per minute that arrive at a job, and that end.
 struct CallRates {
@@ -99,15 +109,21 @@ impl JobReader {
             rates.ends = rates.ends.min(per_minute(limit.starts.into(), limit.window_ms));
         }
 
-        let decrease = self.backlog_decrease_per_minute(view, id, status, &rates)?;
-        // There is no estimate if the backlog does not shrink, which makes `decrease` 0.
-        let drained_in_ms = if waiting > 0 && status.pause.is_none() {
-            (waiting * MINUTE_MS.unsigned_abs()).checked_div(decrease)
-        } else {
-            None
-        };
+        let settings = read_settings(view, id, status, None)?;
+        let paused_keys = settings.values().filter(|settings| settings.paused_since.is_some());
+        let oldest = if waiting > 0 { oldest_waiting_call(view, id)? } else { None };
 
-        let oldest_unix_ms = if waiting > 0 { oldest_waiting_call(view, id)? } else { None };
+        let mut drained_in_ms = None;
+        if let Some(oldest) = &oldest
+            && status.pause.is_none()
+        {
+            // There is no estimate if the backlog does not shrink, which makes `decrease` 0.
+            let decrease = self.backlog_decrease_per_minute(view, id, status, &rates)?;
+            let job_ms = (waiting * MINUTE_MS.unsigned_abs()).checked_div(decrease);
+            let key_ms = slowest_group_key_ms(view, status, &settings, oldest)?;
+            drained_in_ms = job_ms.zip(key_ms).map(|(job_ms, key_ms)| job_ms.max(key_ms));
+        }
+
         let published: PolicySpec = read_record(view, &Key::Published(id))?.unwrap_or_default();
 
         Ok(Some(v1::Job {
@@ -116,7 +132,7 @@ impl JobReader {
             running,
             failed: job.count(&[CallStage::Failed]),
             finished: job.count(&[CallStage::Finished]),
-            oldest_unix_ms,
+            oldest_unix_ms: oldest.map(|call| call.due_since().as_millis()),
             workers: workers().count() as u32,
             versions: releases.len() as u32,
             arrivals_per_minute: rates.arrivals,
@@ -125,6 +141,7 @@ impl JobReader {
             sweeps: job.sweeps.iter().map(to_wire::sweep).collect(),
             overrides: overrides(access, task, &published),
             configured_group_keys: job.configured_group_keys,
+            paused_group_keys: paused_keys.count() as u32,
             ..v1::Job::default()
         }))
     }
@@ -160,11 +177,17 @@ impl JobReader {
         status: &TaskStatus,
         rates: &CallRates,
     ) -> Result<u64, StorageFault> {
-        let newest = state::read_run(view, RunId::new(id, status.newest_run))?;
-        let quiet_ms = newest.map_or(0, |run| self.now.millis_since(run.scheduled_at));
-        let arrivals_max = per_minute(ARRIVALS_PER_QUIET_TIME_MAX, quiet_ms.max(1));
+        let caps = [(0, ARRIVALS_PER_QUIET_TIME_MAX), (RECENT_ARRIVALS, 2 * RECENT_ARRIVALS)];
 
-        Ok(rates.ends.saturating_sub(rates.arrivals.min(arrivals_max)))
+        let mut arrivals = rates.arrivals;
+        for (later_calls, count_max) in caps {
+            let number = status.newest_run.saturating_sub(later_calls);
+            if let Some(call) = state::read_run(view, RunId::new(id, number))? {
+                let age_ms = self.now.millis_since(call.scheduled_at);
+                arrivals = arrivals.min(per_minute(count_max, age_ms.max(1)));
+            }
+        }
+        Ok(rates.ends.saturating_sub(arrivals))
     }
 
     /// Adds what lists leave out: the causes of failures, percentiles, and the minutes of a day.
@@ -214,6 +237,43 @@ impl JobReader {
     }
 }
 
+/// Returns the longest time that a group key needs at its rate to start its waiting calls. Returns
+/// `None` if a paused key has waiting calls.
+///
+/// Beside the keys with settings, this examines the key of the job's `oldest` waiting call. That is
+/// the key that a rate for each key has held back for longest.
+fn slowest_group_key_ms(
+    view: &impl View,
+    status: &TaskStatus,
+    settings: &BTreeMap<String, GroupKeySettings>,
+    oldest: &Run,
+) -> Result<Option<u64>, StorageFault> {
+    let slow_keys = settings
+        .iter()
+        .filter(|(_, settings)| settings.paused_since.is_some() || settings.rate.is_some())
+        .map(|(group_key, _)| group_key.as_str())
+        .take(SLOW_GROUP_KEYS_MAX);
+
+    let mut slowest_ms = 0;
+    for group_key in slow_keys.chain([oldest.group_key()]) {
+        let own = settings.get(group_key).copied().unwrap_or_default();
+        let limits = GroupKeyLimits::new(status, group_key, own);
+        if !limits.is_paused && limits.rate.is_none() {
+            continue;
+        }
+
+        let waiting = read_counts(view, oldest.id.task, group_key)?.waiting();
+        if limits.is_paused && waiting > 0 {
+            return Ok(None);
+        }
+        if let Some(rate) = limits.rate {
+            let windows = waiting / u64::from(rate.starts);
+            slowest_ms = slowest_ms.max(windows.saturating_mul(rate.window_ms.unsigned_abs()));
+        }
+    }
+    Ok(Some(slowest_ms))
+}
+
 fn percentiles(histogram: &Histogram) -> Option<v1::Percentiles> {
     Some(v1::Percentiles {
         p50_ms: histogram.percentile(50)?,
@@ -252,32 +312,24 @@ fn redact_policy(access: &Access, task: &Task, policy: &PolicySpec) -> Vec<v1::P
     redact_spec(access, spec).policy
 }
 
-/// Returns the due time of a job's oldest waiting call, in Unix milliseconds. Only the waiting call
-/// that was created first and the fronts of a few lanes are compared, so the time can be too late
-/// if that first call had a delay.
+/// Returns a job's oldest waiting call. Only the waiting call that was created first and the fronts
+/// of a few lanes are compared, so an older call can exist if that first call had a delay.
 pub(crate) fn oldest_waiting_call(
     view: &impl View,
     id: TaskId,
-) -> Result<Option<i64>, StorageFault> {
-    let mut due_times = Vec::new();
-
-    let first = scan_calls(view, id, &CallStage::WAITING, ALL_POSITIONS, Order::OldestFirst, 1)?;
-    for (_, number) in first {
-        if let Some(run) = state::read_run(view, RunId::new(id, number))? {
-            due_times.push(run.due_since());
-        }
-    }
-
+) -> Result<Option<Run>, StorageFault> {
+    let mut candidates =
+        scan_calls(view, id, &CallStage::WAITING, ALL_POSITIONS, Order::OldestFirst, 1)?;
     for (key, lane) in keys::Lane::with(id).records::<Lane>(view, SEARCHED_LANES_MAX)? {
         let (task, group_key, lane_id) = keys::Lane::parts(&key)?;
-        for (_, number) in lane.scan_backlog(view, LaneId { task, group_key, lane: lane_id }, 1)? {
-            if let Some(run) = state::read_run(view, RunId::new(id, number))? {
-                due_times.push(run.due_since());
-            }
-        }
+        candidates.extend(lane.scan_backlog(view, LaneId { task, group_key, lane: lane_id }, 1)?);
     }
 
-    Ok(due_times.into_iter().min().map(Timestamp::as_millis))
+    let mut calls = Vec::with_capacity(candidates.len());
+    for (_, number) in candidates {
+        calls.extend(state::read_run(view, RunId::new(id, number))?);
+    }
+    Ok(calls.into_iter().min_by_key(Run::due_since))
 }
 
 /// Returns the sessions of the workers that accept runs.
@@ -289,4 +341,112 @@ pub(crate) fn available_workers(view: &impl View) -> Result<Vec<Session>, Storag
 
     let sessions = state::sessions(view)?;
     Ok(sessions.into_iter().map(|(_, session)| session).filter(is_available).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use sched_core::Command;
+    use sched_core::access::AllowList;
+    use sched_core::ids::TaskRef;
+    use sched_core::jobs::group_keys::GroupKeyChange;
+    use sched_core::jobs::{CallOptions, NewCall};
+    use sched_core::run::rate::Rate;
+    use sched_core::schedule::Schedule;
+    use sched_core::tables::MemTables;
+    use sched_core::task::{EncodedAction, TaskSpec};
+
+    use super::*;
+    use crate::api::lists::tests::{access, apply, submit};
+
+    const JOB: TaskId = TaskId(1);
+    const HOUR_MS: u64 = 3_600_000;
+
+    /// A job that has got a burst of calls in second 1. Of these, 100 of `ann` and then 10 of `bob`
+    /// wait, and 65 others have ended.
+    struct Job {
+        tables: MemTables,
+        log_index: u64,
+    }
+
+    impl Job {
+        fn new(policies: &[(&str, &str)]) -> Self {
+            let queue = Some("q".into());
+            let action = EncodedAction { queue, is_job: true, ..Default::default() };
+            let spec = TaskSpec {
+                name: Some("sync".into()),
+                policy: PolicySpec::parse(policies.iter().copied()).unwrap(),
+                ..TaskSpec::new(Schedule::Manual, action)
+            };
+
+            let mut job = Self { tables: MemTables::new(), log_index: 0 };
+            job.apply(1, submit(spec));
+            for (group_key, count) in [("eve", 65), ("ann", 100), ("bob", 10)] {
+                job.enqueue(1, group_key, count);
+            }
+
+            let runs = (1..=65).map(|number| RunId::new(JOB, number)).collect();
+            job.apply(2, Command::Due { runs });
+            job
+        }
+
+        fn apply(&mut self, second: i64, command: Command) {
+            self.log_index += 1;
+            apply(&mut self.tables, self.log_index, second, command);
+        }
+
+        /// The calls of `eve` expire before second 2.
+        fn enqueue(&mut self, second: i64, group_key: &str, count: usize) {
+            let options = CallOptions {
+                group_key: Some(group_key.into()),
+                expires: (group_key == "eve").then_some(Timestamp::from_millis(1500)),
+                ..CallOptions::default()
+            };
+            let calls = vec![NewCall { job: "sync".into(), options, ..Default::default() }; count];
+            let namespace = "default".into();
+            self.apply(second, Command::Enqueue { namespace, calls, new_jobs: Vec::new() });
+        }
+
+        /// Returns the figures at second 61.
+        fn read_figures(&self) -> v1::Job {
+            let tables = &self.tables;
+            let task = read_record(tables, &Key::Task(JOB)).unwrap().unwrap();
+            let status = read_record(tables, &Key::Status(JOB)).unwrap().unwrap();
+
+            let mut reader = JobReader::new(Timestamp::from_millis(61_000));
+            reader.read(tables, &access(AllowList::ANY), JOB, &task, &status).unwrap().unwrap()
+        }
+    }
+
+    #[test]
+    fn backlog_is_not_gone_before_its_slowest_group_key_is() {
+        let nothing = GroupKeyChange::default();
+        let hourly = GroupKeyChange { rate: Some(Rate::parse("1/h")), ..nothing };
+        let pause = GroupKeyChange { is_paused: Some(true), ..nothing };
+
+        for (policies, group_key, change, expected) in [
+            (&[][..], "bob", nothing, (Some(110_000), 0)),
+            (&[], "bob", hourly, (Some(10 * HOUR_MS), 0)),
+            (&[("group_key_rate", "2/h")], "bob", nothing, (Some(50 * HOUR_MS), 0)),
+            (&[], "bob", pause, (None, 1)),
+            (&[], "idle", pause, (Some(110_000), 1)),
+        ] {
+            let mut job = Job::new(policies);
+            let task = TaskRef::Id(JOB);
+            job.apply(3, Command::UpdateGroupKey { task, group_key: group_key.into(), change });
+
+            let v1::Job { drained_in_ms, paused_group_keys, .. } = job.read_figures();
+            assert_eq!((drained_in_ms, paused_group_keys), expected, "{policies:?} {change:?}");
+        }
+    }
+
+    #[test]
+    fn backlog_of_a_burst_shrinks_although_other_calls_keep_arriving() {
+        let mut job = Job::new(&[]);
+        for second in (3..=60).step_by(3) {
+            job.enqueue(second, "bob", 1);
+        }
+
+        // 130 calls wait. In a minute 65 end, and at most 40 are thought to arrive.
+        assert_eq!(job.read_figures().drained_in_ms, Some(130 * 60_000 / 25));
+    }
 }

@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use sched_core::api_method::ApiMethod;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::jobs::calls::{ALL_POSITIONS, Order, scan_calls_of_group_key};
-use sched_core::jobs::group_keys::{GroupKeyChange, GroupKeyLimits, GroupKeySettings};
+use sched_core::jobs::group_keys::{
+    GroupKeyChange, GroupKeyLimits, GroupKeySettings, read_settings,
+};
 use sched_core::jobs::lanes::{Lane, LaneColumn, LaneCounts};
 use sched_core::jobs::{CallStage, not_a_job};
-use sched_core::limits::CONFIGURED_GROUP_KEYS_MAX;
 use sched_core::run::rate::Rate;
 use sched_core::tables::{KeyRange, Table, View, decode_record, keys};
 use sched_core::task::TaskStatus;
@@ -41,7 +42,13 @@ struct Entry {
     settings: Option<GroupKeySettings>,
 }
 
-/// Lists the keys with the most waiting and running calls first.
+impl Entry {
+    fn is_paused(&self) -> bool {
+        self.settings.is_some_and(|settings| settings.paused_since.is_some())
+    }
+}
+
+/// Lists the paused keys, and then those with the most waiting and running calls.
 pub(crate) async fn list(
     api: &CallerApi,
     request: v1::ListGroupKeysRequest,
@@ -121,25 +128,28 @@ fn read_list(
         entries.insert(group_key.to_owned(), Entry::default());
     }
 
-    let (from, to) = keys::GroupKey::with(task).matching(only);
-    for (key, value) in view.scan(Table::Jobs, &from, &to, CONFIGURED_GROUP_KEYS_MAX as usize)? {
-        let (_, group_key) = keys::GroupKey::parts(&key)?;
-        let settings = decode_record(Table::Jobs, &key, &value)?;
-        entries.entry(group_key.to_owned()).or_default().settings = Some(settings);
+    for (group_key, settings) in read_settings(view, task, status, only)? {
+        entries.entry(group_key).or_default().settings = Some(settings);
     }
     let is_complete = count_calls(view, keys::Lane::with(task).matching(only), &mut entries)?;
 
     // The calls without a key are no key, and are listed only to be compared with those of keys.
     let total = entries.keys().filter(|group_key| !group_key.is_empty()).count();
     let mut entries: Vec<_> = if total == 0 { Vec::new() } else { entries.into_iter().collect() };
-    entries.sort_by_key(|(_, Entry { counts, settings })| {
-        let is_paused = settings.is_some_and(|settings| settings.paused_since.is_some());
-        let due_count = counts.waiting() + counts[LaneColumn::Running];
-        Reverse((due_count, counts[LaneColumn::Failed], is_paused, settings.is_some()))
+    entries.sort_by_key(|(_, entry)| {
+        let due_count = entry.counts.waiting() + entry.counts[LaneColumn::Running];
+        let failed_count = entry.counts[LaneColumn::Failed];
+        Reverse((due_count, failed_count, entry.is_paused(), entry.settings.is_some()))
     });
 
-    let group_keys = entries
+    // A paused key waits for an operator, however small it is. The other half of the list is for
+    // the largest keys.
+    let paused_keys: Vec<_> =
+        entries.extract_if(.., |(_, entry)| entry.is_paused()).take(limit / 2).collect();
+
+    let group_keys = paused_keys
         .iter()
+        .chain(&entries)
         .take(limit)
         .map(|(group_key, entry)| to_wire(view, task, status, group_key, entry))
         .collect::<Result<_, _>>()?;

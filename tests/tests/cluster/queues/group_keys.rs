@@ -48,8 +48,12 @@ fn one_key_is_listed_limited_and_cancelled_and_leaves_nothing_behind() {
         let calls = cluster.json(&["runs", JOB, "--group-key", "ann"]).await?;
         ensure!(rows(&calls)?.len() == 2, "{calls}");
 
+        let question = "bob in shop.sync has 0 scheduled, 600 waiting";
+        cluster.cli_fails(&["cancel", JOB, "--group-key", "bob"], 2, &[question]).await?;
         cluster.cli_ok(&["cancel", JOB, "--group-key", "bob", "--yes"]).await?;
-        ensure!(list_backlogs(cluster).await? == ["ann 2", "bob 0"]);
+        ensure!(list_backlogs(cluster).await? == ["bob 0", "ann 2"], "a paused key comes first");
+        let summary = cluster.cli_ok(&["get", JOB]).await?;
+        ensure!(summary.contains("1 with settings, 1 of them paused"), "{summary}");
 
         cluster.cli_ok(&["resume", JOB, "--group-key", "bob"]).await?;
         cluster.cli_ok(&["group-keys", JOB, "bob", "--unset", "rate", "--unset", "weight"]).await?;

@@ -111,10 +111,12 @@ fn job_figures(job: &v1::Job, now: i64) -> [Figure; 5] {
         Some(due) => format_duration(now.abs_diff(due)),
         None => "None".to_owned(),
     };
-    let outlook = match job.drained_in_ms {
-        Some(ms) => format!("backlog gone in {}", format_duration(ms)),
-        None if job.waiting > 0 => "backlog not shrinking".to_owned(),
-        None => String::new(),
+    let outlook = match (job.drained_in_ms, job.describe_paused_keys()) {
+        (Some(ms), _) => format!("backlog gone in {}", format_duration(ms)),
+        (None, Some(paused_keys)) if job.waiting > 0 => format!("no end in sight, {paused_keys}"),
+        (None, Some(paused_keys)) => paused_keys,
+        (None, None) if job.waiting > 0 => "backlog not shrinking".to_owned(),
+        (None, None) => String::new(),
     };
     let due_later = format_number(job.scheduled) + " due later";
     let workers = format_count(job.workers.into(), "worker");
