@@ -134,6 +134,10 @@ await test("customers", async (open) => {
   await page.locator("#group-keys [name=rate]").fill("fast");
   await press(page, "Save the limits");
   await see(/expected starts per time/);
+  const { y } = await page.locator("body > .note.bad").boundingBox();
+  assert(y >= 0, "the error is on the screen, although its form is far down the page");
+  assert.equal(await page.locator("#causes, #action [name=rate]").count(), 0, "only of this key");
+
   await page.locator("#group-keys [name=rate]").fill("1/h");
   await press(page, "Save the limits");
   await see(`${FLOODER}: limits saved`);
@@ -141,6 +145,13 @@ await test("customers", async (open) => {
 
   await callOthers("bob");
   assert.equal(countFlood(await serve(500)), 1);
+
+  // A mistyped key can be paused, but not in silence.
+  await go(`tasks/${JOB}?group_key=Customer-317`);
+  await press(page, "Pause this key");
+  await see("This key has no calls at present.");
+  await press(page, "Resume this key");
+  await see("Customer-317: resumed.");
 
   // The failed call is found by its mail address.
   const search = async (text) => {
@@ -170,8 +181,8 @@ await test("customers", async (open) => {
   await callOthers("eve");
   await go(`tasks/${JOB}?group_key=${FLOODER}`);
   await press(page, "Cancel its calls…");
-  await see(`The group key is ${FLOODER}.`);
-  await press(page, `Cancel one group key's calls of ${JOB}`);
+  await see(/This ends 4,9\d\d waiting, 0 scheduled and 0 running calls/);
+  await press(page, `Cancel the calls of ${FLOODER} in ${JOB}`);
   await until("only the others wait", async () => {
     const { job } = await api("GET", `tasks/${JOB}`);
     return job.waiting === others.length;

@@ -258,7 +258,7 @@ pub(crate) enum Verb {
     Enqueue(Box<Enqueue>),
     /// List tasks with their next run, and jobs with their backlog
     List(ListTasksArgs),
-    /// List runs, newest first
+    /// List runs, newest first; filtered calls of a job are grouped by state
     Runs(ListRuns),
     /// Show the output of a run
     Logs(Logs),

@@ -132,7 +132,13 @@ pub(super) async fn try_sweep(
         let calls = describe_selected_calls(filter.as_ref(), cancels_all);
         let verb = State(change).to_string().to_lowercase();
         let action = format!("{verb} {calls}");
-        confirm_loss(&action, &words[0], &job)?;
+        match filter.as_ref().and_then(|filter| filter.group_key.as_deref()) {
+            Some(group_key) => {
+                let counts = count_calls_of_key(cluster, id, group_key).await?;
+                confirm_loss(&action, &format!("{group_key} in {}", words[0]), &counts)?;
+            }
+            None => confirm_loss(&action, &words[0], &job)?,
+        }
     }
 
     let id = TaskRef::Id(TaskId(id));
@@ -154,6 +160,23 @@ pub(super) async fn try_sweep(
     let sweep = follow_sweep(cluster, &id, sweep).await?;
     cluster.print(&sweep, |sweep| format_sweep(sweep) + "\n")?;
     Ok(true)
+}
+
+/// Returns the counts of a job that has only the calls of one group key.
+async fn count_calls_of_key(
+    cluster: &CommandContext,
+    job: u64,
+    group_key: &str,
+) -> Result<v1::Job, CliError> {
+    let request = v1::ListGroupKeysRequest {
+        task: Some(to_wire::task_ref(&TaskRef::Id(TaskId(job)))),
+        group_key: Some(group_key.to_owned()),
+        limit: 1,
+    };
+    let key = cluster.client.call(request).await?.group_keys.pop().unwrap_or_default();
+
+    let v1::GroupKey { scheduled, waiting, running, failed, .. } = key;
+    Ok(v1::Job { scheduled, waiting, running, failed, ..Default::default() })
 }
 
 /// Describes the calls that a sweep will change, for the question to the user.

@@ -68,7 +68,7 @@ async fn update(
     cluster.print(&key, |key| format_group_keys(std::slice::from_ref(key)))?;
 
     // Settings can come before a key's first call, so a mistyped key is no error.
-    if [key.scheduled, key.waiting, key.running, key.failed] == [0; 4] {
+    if !key.has_open_calls() {
         output::print_notice("this key has no calls at present");
     }
     Ok(())

@@ -199,8 +199,8 @@ const ACTION_SPECS: [ActionSpec; 28] = [
         "Calls that wait, are due later or run are ended. New calls still run.",
     ),
     spec(ActionKind::Calls(CallChange::Cancel), "cancel-key", Task, "cancelled").confirm(
-        "Cancel one group key's calls of",
-        "Its calls that wait, are due later or run are ended. Other keys and new calls still run.",
+        "Cancel the calls of",
+        "The calls of other keys, and new calls of this key, still run.",
     ),
     spec(ActionKind::Rate, "rate", Task, "rate saved"),
     spec(ActionKind::PauseKey { is_paused: true }, "pause-key", Task, "paused"),
@@ -675,7 +675,12 @@ impl ItemAction<'_> {
         let update =
             v1::UpdateGroupKeyRequest { request: key, task: self.task(), group_key, ..change };
         let reply = self.request.send(update).await?;
-        Ok(self.done_message(Some(&reply.group_key)))
+
+        // Settings can come before a key's first call, so a mistyped key is no error.
+        let message = self.done_message(Some(&reply.group_key));
+        let warning =
+            if reply.has_open_calls() { "" } else { " This key has no calls at present." };
+        Ok(message + warning)
     }
 
     async fn dismiss_problem(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
@@ -851,6 +856,25 @@ struct ConfirmPage<'a> {
     back: &'a str,
 }
 
+/// Says how many calls of a group key a cancel would end.
+async fn describe_calls_of_key(
+    request: &PageRequest,
+    job: &v1::Task,
+    group_key: &str,
+) -> Result<String, HttpError> {
+    let list = v1::ListGroupKeysRequest {
+        task: task_ref_by_id(job.id),
+        group_key: Some(group_key.to_owned()),
+        limit: 1,
+    };
+    let key = request.read_local(list).await?.group_keys.pop().unwrap_or_default();
+
+    let waiting = format_number(key.waiting);
+    let scheduled = format_number(key.scheduled);
+    let running = format_number(key.running);
+    Ok(format!("This ends {waiting} waiting, {scheduled} scheduled and {running} running calls."))
+}
+
 /// Asks for confirmation of an action that cannot be undone.
 async fn show_confirmation(
     request: &PageRequest,
@@ -867,9 +891,13 @@ async fn show_confirmation(
         ([item], Task) => match request.fetch_task(item).await.unwrap_or_default().task {
             Some(task) => {
                 lines.extend(describe_chosen_cause(&task, &action.fields));
-                let group_key = action.fields.optional("group_key");
-                lines.extend(group_key.map(|name| format!("The group key is {name}.")));
-                task_name(&task)
+                match action.fields.optional("group_key") {
+                    Some(group_key) => {
+                        lines.insert(0, describe_calls_of_key(request, &task, &group_key).await?);
+                        format!("{group_key} in {}", task_name(&task))
+                    }
+                    None => task_name(&task),
+                }
             }
             None => format!("task {item}"),
         },

@@ -81,6 +81,7 @@ struct Page {
     more: Html,
     /// Whether the node has stopped its search before it had filled the page.
     is_search_unfinished: bool,
+    is_grouped_by_state: bool,
     may_search_arguments: bool,
     group_keys: v1::ListGroupKeysReply,
     /// The time of the page, in Unix milliseconds.
@@ -155,6 +156,7 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     // run. So only the first page of the unfiltered list shows those lines.
     let has_own_filter = ["state", "cursor", "id", "args"].iter().any(|field| filter.has(field));
     let is_filtered = list.calls.is_some() || has_own_filter;
+    let is_grouped_by_state = list.calls.is_some() || filter.has("args");
     let ledger = if is_filtered { Vec::new() } else { reply.ledger };
 
     let (explanation, v1::ListRunsReply { runs, cursor }, upcoming, revisions) = tokio::try_join!(
@@ -222,6 +224,7 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         query: query.clone(),
         more: cursor_link(query, &id, &cursor, more_label),
         is_search_unfinished,
+        is_grouped_by_state,
         may_search_arguments: request.access.rights.can_read_sensitive_values(&namespace),
         group_keys,
         now: clock.now,
