@@ -9,6 +9,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::hash::identity_hash;
 use crate::time::Timestamp;
 
 /// A task's serial number, assigned on acceptance and never reused.
@@ -208,6 +209,17 @@ const CLOCK_LAG_MS_MAX: u64 = 600_000;
 pub fn ids_issued_at_most(since: Timestamp, now: Timestamp) -> u64 {
     let elapsed_ms = u64::try_from(now.millis_since(since)).unwrap_or(0);
     elapsed_ms.saturating_add(CLOCK_LAG_MS_MAX).saturating_mul(IDS_PER_MS_MAX)
+}
+
+/// Identifies a [rotation](crate::jobs::lanes) among those of its job.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct RotationId(pub u64);
+
+impl RotationId {
+    /// Returns the id of the rotation whose admitted calls have this priority and queue.
+    pub fn new(priority: i8, queue: &str) -> Self {
+        Self(identity_hash(&[&[priority.cast_unsigned()], queue.as_bytes()].concat()))
+    }
 }
 
 #[cfg(test)]

@@ -58,12 +58,12 @@ mod tests {
     #[test]
     fn record_encoding_is_stable() {
         let identity = Identity { format: 3, node: NodeId(9), cluster: Some([7; 16]) };
-        let golden = "2512030901070707070707070707070707070707070c79b7b5";
+        let golden = "251303090107070707070707070707070707070707b18ef482";
         assert_eq!(hex(&encode(Kind::Identity, &identity)), golden);
         let applied = AppliedState {
             last: Some(LogPosition { term: 7, node: 0, index: 42 }),
             membership: vec![1, 2],
         };
-        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23120107002a020102ca8ee993");
+        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23130107002a020102edf3d5da");
     }
 }

@@ -5,7 +5,7 @@
 //! The context has only what handlers of all subjects share. A rule of one subject is a function in
 //! that subject's module, and takes the context as its first argument.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use serde::Serialize;
@@ -18,7 +18,7 @@ use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::{LedgerLine, LedgerLineContent, MissedRange};
 use crate::history::minute::{self, start_of_minute};
-use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
+use crate::ids::{AttemptToken, RotationId, RunId, TaskId, TaskRef};
 use crate::jobs::CallStage;
 use crate::jobs::lanes::LaneColumn;
 use crate::limits;
@@ -93,6 +93,9 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) queue_changes: Vec<(Vec<u8>, usize, i64)>,
     /// Changes of calls that the counters of their jobs and lanes do not show yet.
     pub(crate) call_changes: Vec<CallChange>,
+    /// Rotations of jobs that may have free seats for the lanes in their lines. An entry too many
+    /// does no harm, so a rollback leaves these alone.
+    pub(crate) rotations_to_seat: BTreeMap<TaskId, BTreeSet<RotationId>>,
     /// Runs of jobs that have just failed, for [`crate::jobs::FAILURE_JOB`].
     pub(crate) failed_job_runs: Vec<Run>,
     /// New outcomes of subtasks that their steps do not show yet.
@@ -182,6 +185,7 @@ impl<'a> ApplyContext<'a> {
             lines: PendingAuditLines::default(),
             queue_changes: Vec::new(),
             call_changes: Vec::new(),
+            rotations_to_seat: BTreeMap::new(),
             failed_job_runs: Vec::new(),
             subtask_changes: Vec::new(),
             last_status: LastRead::default(),

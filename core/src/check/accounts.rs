@@ -125,6 +125,7 @@ fn find_owner(table: Table, key: &[u8], value: &[u8]) -> Result<Owner, StorageFa
         K::CallerRequest => Owner::ExpiryEntry,
 
         K::Lane => SharedInTask(keys::Lane::parts(key)?.0),
+        K::LaneInLine => SharedInTask(keys::LaneInLine::parts(key)?.0),
         K::Rotation => SharedInTask(keys::Rotation::parts(key)?.0),
         K::CallKey => SharedInTask(keys::CallKey::parts(key)?.0),
         K::Group => Shared(keys::Group::parts(key)?.0.to_owned()),

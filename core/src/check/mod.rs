@@ -33,10 +33,10 @@ use crate::error::StorageFault;
 use crate::history::lineage::{Lineage, LostHistory};
 use crate::history::minute::MinuteTotals;
 use crate::history::outcomes::OutcomeRecord;
-use crate::ids::{RunId, SessionId, TaskId};
+use crate::ids::{RotationId, RunId, SessionId, TaskId};
 use crate::jobs::calls::FailureCause;
 use crate::jobs::group_keys::{GroupKeyLimits, GroupKeySettings};
-use crate::jobs::lanes::{Lane, LaneColumn, LaneCounts, Rotation};
+use crate::jobs::lanes::{Lane, LaneColumn, LaneCounts, LaneId, Rotation, Standing};
 use crate::jobs::{CallStage, JobStatus};
 use crate::limits::REVISIONS_MAX;
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
@@ -93,7 +93,7 @@ pub struct Checker {
     tokens: BTreeMap<u64, AccessToken>,
 
     lanes: BTreeMap<(TaskId, String, u64), Lane>,
-    rotations: BTreeMap<Vec<u8>, Rotation>,
+    rotations: BTreeMap<(TaskId, RotationId), Rotation>,
     group_keys: BTreeMap<(TaskId, String), GroupKeySettings>,
     causes: BTreeMap<(TaskId, u32), FailureCause>,
     call_keys: BTreeMap<Vec<u8>, Vec<u64>>,
@@ -205,7 +205,7 @@ fn report_if_different<T: PartialEq + Debug>(
 
 type Invariant = fn(&Checker, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 20] = [
+const INVARIANTS: [Invariant; 21] = [
     indexes_match_records,
     steps_match_their_runs,
     counters_match_records,
@@ -223,6 +223,7 @@ const INVARIANTS: [Invariant; 20] = [
     namespaces_count_their_usage,
     jobs_count_their_calls,
     lanes_count_their_calls,
+    rotations_count_and_seat_their_lanes,
     lanes_admit_what_they_may,
     jobs_leave_no_work_undone,
     call_keys_list_their_calls,
@@ -245,6 +246,10 @@ fn derived_keys(state: &Checker) -> Vec<Key<'_>> {
         if run.call.as_ref().is_some_and(|call| call.has_large_result()) {
             derived.push(Key::LargeResult(id));
         }
+    }
+
+    for ((task, group_key, id), lane) in &state.lanes {
+        derived.extend(LaneId { task: *task, group_key, lane: *id }.line_key(lane.standing));
     }
 
     for AbsentWorker { since, session } in state.absent.values() {
@@ -871,7 +876,7 @@ fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks the counters of lanes, of their rotations, and of the group keys with settings.
+/// Checks the counters of lanes, and of the group keys with settings.
 fn lanes_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
     let mut counts = BTreeMap::<_, LaneCounts>::new();
     for run in state.runs.values() {
@@ -888,19 +893,13 @@ fn lanes_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
     let stored_counts = state.lanes.iter().map(|(id, lane)| (id.clone(), lane.counts)).collect();
     report_if_different(findings, "counters of lanes", stored_counts, counts);
 
-    let mut members = BTreeMap::new();
-    for (id @ (task, ..), lane) in &state.lanes {
-        let has_admitted = lane.counts[LaneColumn::Admitted] > 0;
-        if lane.rotation.is_some() != has_admitted {
-            findings.push(format!("lane {id:?} has the wrong rotation: {lane:?}"));
-        }
-        if let Some((priority, queue)) = &lane.rotation {
-            *members.entry(Key::Rotation(*task, *priority, queue).encode()).or_default() += 1;
+    for (id @ (task, group_key, lane_id), lane) in &state.lanes {
+        let (due, number) = lane.front;
+        let front = Key::Backlog(*task, group_key, *lane_id, due, number);
+        if lane.has_call_at_front && !state.contains(&front) {
+            findings.push(format!("lane {id:?} has no call at its front"));
         }
     }
-    let stored_members =
-        state.rotations.iter().map(|(key, rotation)| (key.clone(), rotation.lanes)).collect();
-    report_if_different(findings, "lanes of rotations", stored_members, members);
 
     let mut configured = BTreeMap::new();
     for (task, _) in state.group_keys.keys() {
@@ -915,12 +914,46 @@ fn lanes_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
     report_if_different(findings, "group keys with settings", stored_configured, configured);
 }
 
-/// Checks that a lane with a backlog has an admitted call, unless a pause or a limit of its group
-/// key holds it back, or the leader has yet to fill it. A key that waits for its rate has a timer.
+/// Checks the standings of lanes and the counters of their rotations. No lane waits for a seat
+/// while all are free, unless its job is paused or the leader has yet to fill it.
+fn rotations_count_and_seat_their_lanes(state: &Checker, findings: &mut Vec<String>) {
+    let mut recounted = BTreeMap::<_, Rotation>::new();
+    for (id @ (task, ..), lane) in &state.lanes {
+        let has_admitted = lane.counts[LaneColumn::Admitted] > 0;
+        let waits_in_vain = lane.standing.is_in_line() && lane.counts[LaneColumn::Backlog] == 0;
+        if lane.standing.has_admitted() != has_admitted || waits_in_vain {
+            findings.push(format!("lane {id:?} has the wrong standing: {lane:?}"));
+        }
+        if let Some(rotation) = lane.standing.rotation() {
+            recounted.entry((*task, rotation)).or_default().add_lane(lane.standing);
+        }
+    }
+
+    let counters = |rotations: &BTreeMap<(TaskId, RotationId), Rotation>| -> Vec<_> {
+        rotations.iter().map(|(id, one)| (*id, one.lanes, one.seated, one.in_line)).collect()
+    };
+    let stored = counters(&state.rotations);
+    report_if_different(findings, "lanes of rotations", stored, counters(&recounted));
+
+    for (id @ (task, _), rotation) in state.rotations.iter().filter(|(_, one)| one.in_line > 0) {
+        if recounted.get(id).is_some_and(|real| real.line_front < rotation.line_front) {
+            findings.push(format!("a lane of job {task} is before the front of its line"));
+        }
+        if rotation.seated == 0 && state.should_have_admitted(*task) {
+            findings.push(format!("a line of job {task} is stuck: {rotation:?}"));
+        }
+    }
+}
+
+/// Checks that a lane with a backlog has an admitted call or waits for a seat, unless a pause or a
+/// limit of its group key holds it back, or the leader has yet to fill it. A key that waits for its
+/// rate has a timer.
 fn lanes_admit_what_they_may(state: &Checker, findings: &mut Vec<String>) {
     let mut key_counts = BTreeMap::<_, LaneCounts>::new();
     for ((task, group_key, _), lane) in &state.lanes {
-        *key_counts.entry((*task, group_key.as_str())).or_default() += lane.counts;
+        let counts = key_counts.entry((*task, group_key.as_str())).or_default();
+        *counts += lane.counts;
+        counts[LaneColumn::Admitted] += u64::from(lane.standing.is_in_line());
     }
 
     let has_timer =
@@ -930,8 +963,8 @@ fn lanes_admit_what_they_may(state: &Checker, findings: &mut Vec<String>) {
 
     for ((task, group_key, id), lane) in &state.lanes {
         let Some(status) = state.statuses.get(task) else { continue };
-        let is_idle = lane.counts[LaneColumn::Backlog] > 0 && lane.rotation.is_none();
-        if !is_idle || status.pause.is_some() || state.contains(&Key::Sweeping(*task)) {
+        let is_idle = lane.counts[LaneColumn::Backlog] > 0 && lane.standing == Standing::Idle;
+        if !is_idle || !state.should_have_admitted(*task) {
             continue;
         }
 
@@ -1080,7 +1113,9 @@ impl Checker {
                 let (task, group_key, id) = keys::Lane::parts(key)?;
                 write.apply(&mut self.lanes, (task, group_key.to_owned(), id))?
             }
-            Some(Kind::Rotation) => write.apply(&mut self.rotations, key.to_vec())?,
+            Some(Kind::Rotation) => {
+                write.apply(&mut self.rotations, keys::Rotation::parts(key)?)?
+            }
             Some(Kind::GroupKeySettings) => {
                 let (task, group_key) = keys::GroupKey::parts(key)?;
                 write.apply(&mut self.group_keys, (task, group_key.to_owned()))?
@@ -1124,6 +1159,12 @@ impl Checker {
             .range(RunId::new(task, 0)..=RunId::new(task, u64::MAX))
             .map(|(_, run)| run)
             .filter(|run| is_listed_by_task(run))
+    }
+
+    /// Whether a job is neither paused nor waits for the leader to fill its lanes.
+    fn should_have_admitted(&self, task: TaskId) -> bool {
+        let is_paused = self.statuses.get(&task).is_none_or(|status| status.pause.is_some());
+        !is_paused && !self.contains(&Key::Sweeping(task))
     }
 
     fn calls(&self) -> impl Iterator<Item = (&Run, CallStage)> {

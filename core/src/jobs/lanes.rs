@@ -11,17 +11,27 @@
 //! round, so its call waits for at most one call of each other key of the same weight.
 //!
 //! A key at its limit admits no call, so it takes no part in the rotation and costs nothing.
+//!
+//! A rotation has [`SEATS`] for lanes with admitted calls. When all are taken, further lanes get
+//! their next turn all the same, but wait in a *line* until a seat is free. So a job with a million
+//! keys has as few admitted calls as any other: a pause takes back few, and the records of an
+//! admitted call change so soon again that the disk never sees them.
 
 use serde::{Deserialize, Serialize};
 
 use crate::error::StorageFault;
-use crate::ids::TaskId;
+use crate::ids::{RotationId, TaskId};
 use crate::limits::ADMITTED_CALLS_MAX;
-use crate::tables::{Key, Table, View, keys};
+use crate::tables::{Key, LinePosition, Table, View, keys};
 use crate::time::Timestamp;
 
 /// Length of a round in virtual time. All weights up to 16 divide it.
 const ROUND: u64 = 720_720;
+
+/// Number of the lanes of a rotation that may have admitted calls. The first lanes got several
+/// places each, and keep their seats for as many rounds. They are fewer than
+/// [`ADMITTED_CALLS_MAX`], so that as many seats again are left for the line.
+pub const SEATS: u64 = 2 * ADMITTED_CALLS_MAX;
 
 /// The categories in which a lane counts its calls. Their order is part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,12 +103,63 @@ pub struct Lane {
     /// Due time and run number before which the lane has no call in the backlog. Reads begin here,
     /// so that they need not step over the deleted entries of all earlier calls.
     pub front: (Timestamp, u64),
+    /// Whether `front` is known to be a call in the backlog. With many keys, most lanes admit
+    /// single calls, which then needs no read.
+    pub has_call_at_front: bool,
     /// The highest turn of a call that it has admitted.
     pub last_turn: u64,
     /// Turn of the last call that came back and passed the lane's other admitted calls.
     pub last_passing_turn: Option<u64>,
-    /// The rotation that counts this lane. It is set while the lane has admitted calls.
-    pub rotation: Option<RotationId>,
+    /// Its part in a rotation.
+    pub standing: Standing,
+}
+
+/// The part that a lane takes in a rotation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Standing {
+    /// It has no admitted call, and may admit none.
+    #[default]
+    Idle,
+    /// It may admit a call, and waits for a seat.
+    InLine(RotationId, LinePosition),
+    /// It has admitted calls.
+    Seated(RotationId),
+    /// It has admitted a call that only some releases of its job may run. It takes no seat, because
+    /// lanes that wait for a few workers could otherwise take them all.
+    Aside(RotationId),
+}
+
+impl Standing {
+    /// Returns the rotation that counts the lane.
+    pub fn rotation(self) -> Option<RotationId> {
+        match self {
+            Self::Idle => None,
+            Self::InLine(id, _) | Self::Seated(id) | Self::Aside(id) => Some(id),
+        }
+    }
+
+    /// Whether the lane waits for a seat.
+    pub fn is_in_line(self) -> bool {
+        matches!(self, Self::InLine(..))
+    }
+
+    /// Returns the turn with which the lane waits in the line of a rotation.
+    pub(crate) fn turn_in_line(self, rotation: RotationId) -> Option<u64> {
+        match self {
+            Self::InLine(id, position) if id == rotation => Some(position.turn),
+            _ => None,
+        }
+    }
+
+    /// Whether the lane has admitted calls.
+    pub fn has_admitted(self) -> bool {
+        matches!(self, Self::Seated(_) | Self::Aside(_))
+    }
+
+    /// Whether the lane has admitted calls that take their turns in this rotation.
+    pub(crate) fn has_admitted_in(self, rotation: RotationId) -> bool {
+        self.has_admitted() && self.rotation() == Some(rotation)
+    }
 }
 
 /// Identifies a lane.
@@ -117,6 +178,12 @@ impl<'a> LaneId<'a> {
     pub fn key(self) -> Key<'a> {
         Key::Lane(self.task, self.group_key, self.lane)
     }
+
+    /// Returns the lane's index entry in a line, if it waits in one.
+    pub(crate) fn line_key(self, standing: Standing) -> Option<Key<'a>> {
+        let Standing::InLine(rotation, position) = standing else { return None };
+        Some(Key::LaneInLine(self.task, rotation, position, self.group_key, self.lane))
+    }
 }
 
 impl Lane {
@@ -134,14 +201,12 @@ impl Lane {
         if limit == 0 {
             return Ok(Vec::new());
         }
+        if limit == 1 && self.has_call_at_front {
+            return Ok(vec![self.front]);
+        }
 
         let (front_due, front_number) = self.front;
         let from = Key::Backlog(task, group_key, lane, front_due, front_number).encode();
-
-        // With many keys, most lanes admit single calls. A lookup costs less than a scan.
-        if limit == 1 && view.get(Table::Backlog, &from)?.is_some() {
-            return Ok(vec![self.front]);
-        }
         let (_, to) = keys::Backlog::with(task).with(group_key).with(lane).all();
 
         let mut calls = Vec::with_capacity(limit);
@@ -153,19 +218,57 @@ impl Lane {
     }
 }
 
-/// The priority and the queue that the admitted calls of a rotation have.
-pub type RotationId = (i8, String);
-
-/// Lanes that take turns. The record is stored only while one of them has admitted calls.
+/// Lanes that take turns. The record is stored only while it counts a lane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rotation {
-    /// The highest turn of a call that has started.
+    /// The highest turn of a call that has started, but none beyond the front of the line.
     pub turn: u64,
-    /// Number of the lanes that have admitted calls.
+    /// Number of its lanes, whatever their [`Standing`].
     pub lanes: u64,
+    /// Number of its lanes that have a seat.
+    pub seated: u64,
+    /// Number of its lanes that wait for a seat.
+    pub in_line: u64,
+    /// The position before which the line has no lane. Reads begin here, so that they need not step
+    /// over deleted entries.
+    pub line_front: LinePosition,
 }
 
 impl Rotation {
+    /// Counts a lane.
+    pub(crate) fn add_lane(&mut self, standing: Standing) {
+        self.lanes += 1;
+        self.seated += u64::from(matches!(standing, Standing::Seated(_)));
+
+        if let Standing::InLine(_, position) = standing {
+            if self.in_line == 0 || position < self.line_front {
+                self.line_front = position;
+            }
+            self.in_line += 1;
+        }
+    }
+
+    /// Stops counting a lane.
+    pub(crate) fn remove_lane(&mut self, standing: Standing) {
+        let had_seat = matches!(standing, Standing::Seated(_));
+        self.lanes = self.lanes.saturating_sub(1);
+        self.seated = self.seated.saturating_sub(had_seat.into());
+        self.in_line = self.in_line.saturating_sub(standing.is_in_line().into());
+    }
+
+    /// Notes that a call with this turn has started. Calls of later rounds can start early while
+    /// lanes wait in the line. That must not move the time, or a new lane would wait for all rounds
+    /// in between.
+    pub(crate) fn advance_to(&mut self, turn: u64) {
+        let reached = if self.in_line > 0 { turn.min(self.line_front.turn) } else { turn };
+        self.turn = self.turn.max(reached);
+    }
+
+    /// Returns how many lanes of the line can get a seat now.
+    pub(crate) fn seats_for_line(self) -> u64 {
+        SEATS.saturating_sub(self.seated).min(self.in_line)
+    }
+
     /// Returns how many admitted calls a lane of the rotation may have. The lanes share
     /// [`ADMITTED_CALLS_MAX`] places, but each has at least those for one round.
     pub(crate) fn places(self, weight: u32) -> u64 {
@@ -176,11 +279,10 @@ impl Rotation {
     /// Returns the turn of a lane's next call. `last_turn` is that of the lane's newest admitted
     /// call, or `None` if it has none.
     pub(crate) fn next_turn(self, last_turn: Option<u64>, weight: u32) -> u64 {
-        let stride = ROUND / u64::from(weight);
-        let before_next_round = self.turn.saturating_add(stride - 1);
+        let before_next_round = turn_after(self.turn, weight) - 1;
 
         match last_turn {
-            Some(turn) => turn.saturating_add(stride).max(before_next_round),
+            Some(turn) => turn_after(turn, weight).max(before_next_round),
             None => before_next_round,
         }
     }
@@ -188,7 +290,11 @@ impl Rotation {
     /// Returns the turn of a call that passes the other admitted calls of its lane. Such calls are
     /// a round apart too, so that a lane that joins later does not wait for all of them.
     pub(crate) fn passing_turn(self, last_passing_turn: Option<u64>, weight: u32) -> u64 {
-        let stride = ROUND / u64::from(weight);
-        last_passing_turn.map_or(self.turn, |turn| turn.saturating_add(stride).max(self.turn))
+        last_passing_turn.map_or(self.turn, |turn| turn_after(turn, weight).max(self.turn))
     }
+}
+
+/// Returns the turn that follows `turn` in a lane with this weight.
+pub(crate) fn turn_after(turn: u64, weight: u32) -> u64 {
+    turn.saturating_add(ROUND / u64::from(weight))
 }

@@ -397,7 +397,8 @@ pub enum Refresh {
     Calls(u64),
     /// The lanes from this group key and id on may have calls to admit.
     Lanes(String, u64),
-    /// All calls are up to date, but the job has an incomplete [`Sweep`].
+    /// All calls are up to date, but the job has an incomplete [`Sweep`], or lanes that wait for
+    /// seats which are all free.
     Done,
 }
 

@@ -26,8 +26,8 @@ pub use audit::{AuditLogPart, AuditLogPosition};
 pub use disks::{DiskLevel, DiskState};
 pub use inline_key::InlineKey;
 pub use key::{
-    Key, KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry, decode_run,
-    decode_trailing_number, decode_trailing_task_id, decode_waiting_queue_key, keys,
+    Key, KeyPart, KeyPrefix, KeyRange, LinePosition, ReadyPosition, TaskList, WaitingEntry,
+    decode_run, decode_trailing_number, decode_trailing_task_id, decode_waiting_queue_key, keys,
     scan_waiting_queue,
 };
 pub(crate) use key::{KeyKind, record_kind};

@@ -2,10 +2,10 @@
 
 use sched_core::Command;
 use sched_core::access::account::Account;
-use sched_core::ids::TaskRef;
+use sched_core::ids::{RotationId, TaskRef};
 use sched_core::jobs::calls::FailureCause;
 use sched_core::jobs::group_keys::{GroupKeyChange, GroupKeySettings};
-use sched_core::jobs::lanes::{Lane, LaneColumn, LaneCounts, Rotation};
+use sched_core::jobs::lanes::{Lane, LaneColumn, LaneCounts, Rotation, Standing};
 use sched_core::jobs::{
     CallAdmission, CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Joins,
     NewCall, Refresh, Release, ReleaseId, Sweep, SweepAction,
@@ -17,6 +17,7 @@ use sched_core::run::steps::{
     Gather, NewSubtask, RoomWait, RunSteps, Step, StepAction, StepKind, StepState, Subtask,
     SubtaskOutcome, Wait,
 };
+use sched_core::tables::LinePosition;
 use sched_core::tables::codec::Kind;
 use sched_core::tables::{DiskLevel, DiskState};
 
@@ -248,17 +249,24 @@ fn encodings_of_lanes_and_group_keys_match_the_golden_files() {
     for (count, column) in (1..).zip(columns) {
         counts[column] = count;
     }
-    let lane = Lane {
+    // The id of a rotation is a hash, which belongs to the format.
+    let id = RotationId::new(6, "r");
+    let position = LinePosition { turn: 8, due: t(9), number: 10 };
+    let standings =
+        [Standing::Idle, Standing::InLine(id, position), Standing::Seated(id), Standing::Aside(id)];
+    let lanes = standings.map(|standing| Lane {
         priority: Some(1),
         queue: Some("q".into()),
         counts,
         front: (t(3), 4),
+        has_call_at_front: true,
         last_turn: 5,
         last_passing_turn: Some(7),
-        rotation: Some((6, "r".into())),
-    };
-    assert_golden(Kind::Lane, &lane);
-    assert_golden(Kind::Rotation, &Rotation { turn: 1, lanes: 2 });
+        standing,
+    });
+    assert_golden(Kind::Lane, &lanes);
+    let rotation = Rotation { turn: 1, lanes: 2, seated: 3, in_line: 4, line_front: position };
+    assert_golden(Kind::Rotation, &rotation);
 
     // The id of a lane is part of keys, so its hash belongs to the format too.
     assert_golden(Kind::Refresh, &Refresh::Lanes("g".into(), call().lane()));

@@ -144,14 +144,14 @@ impl Run {
         let key_bytes = self.call_key().map_or(0, |key| ENTRY_BYTES + key.len());
         let id_bytes =
             self.external_id().map_or(0, |id| ENTRY_BYTES + self.namespace.len() + id.len());
-        // The group key is also in an index entry, in the backlog and in a lane. The queue is in a
-        // lane twice, in a rotation and in an index of blocked calls.
+        // The group key is also in an index entry, in the backlog, in a lane and in its line. The
+        // queue is in a lane and in an index of blocked calls.
         let group_key_bytes = match self.group_key() {
             "" => 0,
-            group_key => 2 * ENTRY_BYTES + 3 * group_key.len(),
+            group_key => 3 * ENTRY_BYTES + 4 * group_key.len(),
         };
         let queue = self.queue.as_ref().or(call.options.queue.as_ref());
-        let lane_bytes = group_key_bytes + 4 * queue.map_or(0, String::len);
+        let lane_bytes = group_key_bytes + 2 * queue.map_or(0, String::len);
         let record_bytes = encoded_len(call) + key_bytes + id_bytes + lane_bytes;
 
         let argument_bytes = if self.has_arguments_record() { call.argument_bytes } else { 0 };

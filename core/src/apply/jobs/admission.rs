@@ -3,23 +3,27 @@
 //! Admission is where a [group key](crate::jobs::group_keys) meets its limits. An admitted call
 //! counts against them, so it is allowed to start. The other calls of a key at its limit stay in
 //! the backlog, until a call of that key changes or a timer of its rate ends.
+//!
+//! A lane that waits for a seat counts against the limits of its key like one admitted call. Each
+//! change of its key decides again whether it may stay in the line.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::apply::ctx::{ApplyContext, CallChange, LanePlace};
+use crate::apply::index::move_key;
 use crate::apply::runs::group::{set_rate_timer, state_in_group};
 use crate::apply::runs::rate::count_allowed_starts;
 use crate::error::StorageFault;
-use crate::ids::{RunId, TaskId};
+use crate::ids::{RotationId, RunId, TaskId};
 use crate::jobs::CallAdmission;
 use crate::jobs::group_keys::{GroupKeyLimits, read_lanes, start_log_name};
 use crate::jobs::lanes::LaneColumn::{Admitted, Backlog, Running};
-use crate::jobs::lanes::{Lane, LaneCounts, LaneId, Rotation, RotationId};
-use crate::limits::ADMITTED_CALLS_MAX;
+use crate::jobs::lanes::{Lane, LaneCounts, LaneId, Rotation, SEATS, Standing, turn_after};
+use crate::limits::{ADMITTED_CALLS_MAX, ITEMS_PER_COMMAND_MAX};
 use crate::run::Run;
-use crate::tables::{Key, Table, View, decode_record};
+use crate::tables::{Key, LinePosition, Table, View, decode_record, keys};
 use crate::task::{TaskState, TaskStatus};
 use crate::time::Timestamp;
 
@@ -34,8 +38,56 @@ const ADMISSIONS_PER_CHANGE: u64 = 2;
 struct OpenLane {
     id: u64,
     lane: Lane,
+    /// Its standing before the change.
+    old_standing: Standing,
     admissions_max: u64,
+    /// The rotation in which it gets a seat now, whatever other lanes wait there.
+    offered_seat: Option<RotationId>,
     is_changed: bool,
+}
+
+impl OpenLane {
+    fn new(id: u64, lane: Lane) -> Self {
+        let old_standing = lane.standing;
+        Self { id, lane, old_standing, admissions_max: 0, offered_seat: None, is_changed: false }
+    }
+
+    /// Returns the turn of a call that the lane admits. `is_member` says whether the lane has
+    /// other admitted calls in the rotation.
+    fn take_turn(
+        &mut self,
+        (id, rotation): (RotationId, Rotation),
+        is_member: bool,
+        call: &Run,
+        weight: u32,
+    ) -> u64 {
+        let lane = &mut self.lane;
+        let next_turn = match self.old_standing.turn_in_line(id) {
+            // The time that a lane has waited in the line costs it no turn.
+            Some(_) if is_member => turn_after(lane.last_turn, weight),
+            Some(turn) => turn,
+            None => rotation.next_turn(is_member.then_some(lane.last_turn), weight),
+        };
+
+        if !is_member {
+            lane.last_turn = next_turn;
+            lane.last_passing_turn = None;
+        }
+
+        // A call that has started before is older than the other admitted calls of its lane. It
+        // passes them, unless that would cost another lane its turn.
+        let own_turn = if call.attempts_count > 0 && rotation.lanes == 1 {
+            let turn = rotation.passing_turn(lane.last_passing_turn, weight).min(next_turn);
+            lane.last_passing_turn = Some(turn);
+            Some(turn)
+        } else {
+            call.kept_turn()
+        };
+
+        let turn = own_turn.map_or(next_turn, |turn| turn.min(next_turn));
+        lane.last_turn = lane.last_turn.max(turn);
+        turn
+    }
 }
 
 /// What the limits of a group key still allow, while its lanes admit calls.
@@ -46,6 +98,8 @@ struct KeyRoom {
     /// Number of calls that may be admitted beyond the `admissions_max` of their lanes, because
     /// other lanes of the key have freed capacity.
     shared_admissions: u64,
+    /// Whether strict order forbids all further admissions.
+    is_closed: bool,
 }
 
 /// Changes lanes of one job. [`Self::finish`] stores their rotations.
@@ -79,14 +133,19 @@ impl<'a> LaneWriter<'a> {
 
             if let Some(place) = from {
                 let open = self.open_lane(ctx, &mut lanes_by_key, place)?;
-                open.lane.counts[place.column] = open.lane.counts[place.column].saturating_sub(1);
+                remove_call(&mut open.lane, place, change.run.number);
                 open.admissions_max += admissions;
 
                 if columns == (Some(Admitted), Some(Running))
-                    && let Some(id) = &open.lane.rotation
+                    && let Some(id) = open.lane.standing.rotation()
                 {
-                    let rotation = self.rotation(ctx, id)?;
-                    rotation.turn = rotation.turn.max(place.turn);
+                    self.rotation(ctx, id)?.advance_to(place.turn);
+                }
+
+                // A call that is replaced keeps its turn, so its lane must keep its seat.
+                let keeps_turn = to.is_some_and(|to| to.turn == place.turn);
+                if columns == (Some(Admitted), Some(Backlog)) && keeps_turn {
+                    open.offered_seat = open.lane.standing.rotation();
                 }
             }
 
@@ -122,14 +181,78 @@ impl<'a> LaneWriter<'a> {
             self.filled_key = Some(id.group_key.to_owned());
         }
 
-        let admissions_max = ADMITTED_CALLS_MAX;
-        let open = OpenLane { id: id.lane, lane, admissions_max, is_changed: false };
+        let open = OpenLane { admissions_max: ADMITTED_CALLS_MAX, ..OpenLane::new(id.lane, lane) };
         self.admit_and_store(ctx, id.group_key, vec![open])
     }
 
+    /// Gives the free seats of rotations to the first lanes in their lines, which then admit calls.
+    pub(super) fn seat_lanes(
+        &mut self,
+        ctx: &mut ApplyContext<'_>,
+        rotations: BTreeSet<RotationId>,
+    ) -> Result<(), StorageFault> {
+        if !self.may_admit() {
+            return Ok(());
+        }
+
+        // The rotations share the work that one of them may cause. Their other seats are filled
+        // when their calls start.
+        let lanes_max = SEATS.div_ceil(rotations.len().max(1) as u64);
+
+        let mut lanes_by_key: BTreeMap<String, Vec<OpenLane>> = BTreeMap::new();
+        for rotation in rotations {
+            for (group_key, id) in self.read_line(ctx, rotation, lanes_max)? {
+                let Some(lane) = ctx.get(&Key::Lane(self.task, &group_key, id))? else {
+                    let message =
+                        format!("a line of job {} has a lane without a record", self.task);
+                    return Err(StorageFault::Inconsistent(message));
+                };
+
+                let open = OpenLane { offered_seat: Some(rotation), ..OpenLane::new(id, lane) };
+                lanes_by_key.entry(group_key).or_default().push(open);
+            }
+        }
+
+        // Each lane admits its calls for a whole round, as long as that is little work.
+        let mut spare_admissions = ITEMS_PER_COMMAND_MAX as u64;
+        for (group_key, mut lanes) in lanes_by_key {
+            for open in &mut lanes {
+                open.admissions_max = 1 + spare_admissions;
+            }
+            let admitted = self.admit_and_store(ctx, &group_key, lanes)?;
+            spare_admissions = spare_admissions.saturating_sub(admitted.saturating_sub(1));
+        }
+        Ok(())
+    }
+
+    /// Returns group key and id of the first lanes in a line, as many as there are free seats.
+    fn read_line(
+        &mut self,
+        ctx: &ApplyContext<'_>,
+        id: RotationId,
+        lanes_max: u64,
+    ) -> Result<Vec<(String, u64)>, StorageFault> {
+        let line = keys::LaneInLine::with(self.task).with(id);
+        let rotation = self.rotation(ctx, id)?;
+        let (from, to) = line.starting_at(rotation.line_front);
+        let limit = rotation.seats_for_line().min(lanes_max) as usize;
+
+        let mut lanes = Vec::with_capacity(limit);
+        for (key, _) in ctx.staged.scan(Table::Backlog, &from, &to, limit)? {
+            let (.., position, group_key, lane) = keys::LaneInLine::parts(&key)?;
+            rotation.line_front = position;
+            lanes.push((group_key.to_owned(), lane));
+        }
+        Ok(lanes)
+    }
+
     pub(super) fn finish(self, ctx: &mut ApplyContext<'_>) {
-        for ((priority, queue), (stored, rotation)) in &self.rotations {
-            let key = Key::Rotation(self.task, *priority, queue);
+        for (id, (stored, rotation)) in &self.rotations {
+            if rotation.seats_for_line() > 0 && self.may_admit() {
+                ctx.rotations_to_seat.entry(self.task).or_default().insert(*id);
+            }
+
+            let key = Key::Rotation(self.task, *id);
             if rotation.lanes == 0 && stored.lanes > 0 {
                 ctx.delete(&key);
             } else if rotation.lanes > 0 && rotation != stored {
@@ -155,8 +278,7 @@ impl<'a> LaneWriter<'a> {
                 queue: place.queue.clone(),
                 ..Lane::default()
             });
-            let open = OpenLane { id: place.id, lane, admissions_max: 0, is_changed: true };
-            lanes.insert(position, open);
+            lanes.insert(position, OpenLane { is_changed: true, ..OpenLane::new(place.id, lane) });
         }
         Ok(&mut lanes[position])
     }
@@ -164,13 +286,12 @@ impl<'a> LaneWriter<'a> {
     fn rotation(
         &mut self,
         ctx: &ApplyContext<'_>,
-        id: &RotationId,
+        id: RotationId,
     ) -> Result<&mut Rotation, StorageFault> {
-        let (_, rotation) = match self.rotations.entry(id.clone()) {
+        let (_, rotation) = match self.rotations.entry(id) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let (priority, queue) = id;
-                let stored = ctx.get(&Key::Rotation(self.task, *priority, queue))?;
+                let stored = ctx.get(&Key::Rotation(self.task, id))?;
                 entry.insert((stored.unwrap_or_default(), stored.unwrap_or_default()))
             }
         };
@@ -180,25 +301,38 @@ impl<'a> LaneWriter<'a> {
     /// Returns the rotation in which the calls take turns that a lane admits now.
     fn rotation_of(&self, lane: &Lane) -> RotationId {
         let priority = lane.priority.unwrap_or(self.status.policy.run.priority);
-        let queue = lane.queue.as_ref().or(self.status.queue.as_ref());
-        (priority, queue.cloned().unwrap_or_default())
+        let queue = lane.queue.as_deref().or(self.status.queue.as_deref());
+        RotationId::new(priority, queue.unwrap_or_default())
     }
 
-    /// Moves a lane into another rotation, or out of its own.
-    fn set_rotation(
+    /// Whether the job admits calls at all.
+    fn may_admit(&self) -> bool {
+        self.status.pause.is_none() && self.status.state != TaskState::Terminated
+    }
+
+    /// Changes the standing of a lane, with its entry in a line and the counters of its rotation.
+    fn set_standing(
         &mut self,
-        ctx: &ApplyContext<'_>,
-        lane: &mut Lane,
-        new: Option<RotationId>,
+        ctx: &mut ApplyContext<'_>,
+        group_key: &str,
+        open: &mut OpenLane,
+        new: Standing,
     ) -> Result<(), StorageFault> {
-        if let Some(id) = &lane.rotation {
-            let rotation = self.rotation(ctx, id)?;
-            rotation.lanes = rotation.lanes.saturating_sub(1);
+        let old = std::mem::replace(&mut open.lane.standing, new);
+        if old == new {
+            return Ok(());
         }
-        if let Some(id) = &new {
-            self.rotation(ctx, id)?.lanes += 1;
+        open.is_changed = true;
+
+        if let Some(id) = old.rotation() {
+            self.rotation(ctx, id)?.remove_lane(old);
         }
-        lane.rotation = new;
+        if let Some(id) = new.rotation() {
+            self.rotation(ctx, id)?.add_lane(new);
+        }
+
+        let id = LaneId { task: self.task, group_key, lane: open.id };
+        move_key(ctx, &id.line_key(old), &id.line_key(new));
         Ok(())
     }
 
@@ -210,8 +344,12 @@ impl<'a> LaneWriter<'a> {
         group_key: &str,
         mut lanes: Vec<OpenLane>,
     ) -> Result<u64, StorageFault> {
-        for open in lanes.iter_mut().filter(|open| open.lane.counts[Admitted] == 0) {
-            self.set_rotation(ctx, &mut open.lane, None)?;
+        for open in &mut lanes {
+            let Lane { counts, standing, .. } = open.lane;
+            let column = if standing.is_in_line() { Backlog } else { Admitted };
+            if counts[column] == 0 {
+                self.set_standing(ctx, group_key, open, Standing::Idle)?;
+            }
         }
 
         let mut admitted = 0;
@@ -239,13 +377,14 @@ impl<'a> LaneWriter<'a> {
         lanes: &mut Vec<OpenLane>,
     ) -> Result<u64, StorageFault> {
         let limits = GroupKeyLimits::read(&ctx.staged, self.task, self.status, group_key)?;
-        let mut room = KeyRoom { limits, counts: LaneCounts::default(), shared_admissions: 0 };
+        let counts = LaneCounts::default();
+        let mut room = KeyRoom { limits, counts, shared_admissions: 0, is_closed: false };
 
         if limits.has_limit() {
             room.shared_admissions = lanes.iter().map(|open| open.admissions_max).sum();
             for (id, lane) in read_lanes(&ctx.staged, self.task, group_key)? {
                 if !lanes.iter().any(|open| open.id == id) {
-                    lanes.push(OpenLane { id, lane, admissions_max: 0, is_changed: false });
+                    lanes.push(OpenLane::new(id, lane));
                 }
             }
             self.sort_by_precedence(ctx, group_key, lanes, limits.is_ordered)?;
@@ -257,14 +396,12 @@ impl<'a> LaneWriter<'a> {
         let mut admitted = 0;
         for open in lanes.iter_mut().filter(|open| open.lane.counts[Backlog] > 0) {
             let count = self.admit_calls_of_lane(ctx, group_key, open, &room)?;
-            room.counts[Admitted] += count;
+            room.counts[Admitted] += count + u64::from(open.lane.standing.is_in_line());
             room.shared_admissions = room.shared_admissions.saturating_sub(count);
             admitted += count;
 
             // No later call may pass the first one, even if that cannot be admitted now.
-            if limits.is_ordered {
-                break;
-            }
+            room.is_closed = limits.is_ordered;
         }
         Ok(admitted)
     }
@@ -296,7 +433,8 @@ impl<'a> LaneWriter<'a> {
         Ok(())
     }
 
-    /// Admits calls from the front of a lane, and returns their number.
+    /// Admits calls from the front of a lane, and returns their number. A lane that needs a seat
+    /// for them joins the line instead.
     fn admit_calls_of_lane(
         &mut self,
         ctx: &mut ApplyContext<'_>,
@@ -313,17 +451,88 @@ impl<'a> LaneWriter<'a> {
             (count, rate_timer) = count_allowed_starts(ctx, &log, rate, reserved, count)?;
         }
 
-        // The call after the admitted ones gets the timer. While a sweep cancels calls, read that
-        // entry too, so that the front moves past the cancelled calls.
+        if count > 0 && self.must_wait(ctx, open)? {
+            // A lane that has a seat first uses up its admitted calls.
+            if !open.lane.standing.has_admitted() {
+                self.join_line(ctx, group_key, open, room.limits.weight)?;
+            }
+            return Ok(0);
+        }
+
+        let id = LaneId { task: self.task, group_key, lane: open.id };
+        let numbers = self.choose_calls(ctx, id, open, count, rate_timer)?;
+
+        // The calls can be read in advance, because admitting one changes no other call in the
+        // backlog.
+        for call in read_calls(ctx, self.task, &numbers)? {
+            self.admit(ctx, group_key, open, &call, &room.limits)?;
+        }
+
+        if open.lane.standing.is_in_line() {
+            self.set_standing(ctx, group_key, open, Standing::Idle)?;
+        }
+        Ok(numbers.len() as u64)
+    }
+
+    /// Whether a lane must let the line of its rotation go first, or finds no free seat.
+    fn must_wait(&mut self, ctx: &ApplyContext<'_>, open: &OpenLane) -> Result<bool, StorageFault> {
+        let id = self.rotation_of(&open.lane);
+        if open.offered_seat == Some(id) {
+            return Ok(false);
+        }
+
+        let rotation = self.rotation(ctx, id)?;
+        let needs_seat = !open.lane.standing.has_admitted_in(id);
+        Ok(rotation.in_line > 0 || (needs_seat && rotation.seated >= SEATS))
+    }
+
+    /// Puts a lane into the line of its rotation. A lane that is there already moves only forward,
+    /// as it does when its key gets a higher weight.
+    fn join_line(
+        &mut self,
+        ctx: &mut ApplyContext<'_>,
+        group_key: &str,
+        open: &mut OpenLane,
+        weight: u32,
+    ) -> Result<(), StorageFault> {
+        let id = self.rotation_of(&open.lane);
+        let mut turn = self.rotation(ctx, id)?.next_turn(None, weight);
+
+        // A lane that comes from a seat has not been idle. It must not miss the next round, even if
+        // that has begun in the same log entry.
+        if open.old_standing == Standing::Seated(id) {
+            turn = turn.min(turn_after(open.lane.last_turn, weight));
+        }
+        if open.lane.standing.turn_in_line(id).is_some_and(|own| own <= turn) {
+            return Ok(());
+        }
+
+        let (due, number) = open.lane.front;
+        let position = LinePosition { turn, due, number };
+        self.set_standing(ctx, group_key, open, Standing::InLine(id, position))
+    }
+
+    /// Returns the run numbers of the first `count` calls in a lane's backlog, and moves its front.
+    /// The call after them gets the `rate_timer`.
+    fn choose_calls(
+        &self,
+        ctx: &mut ApplyContext<'_>,
+        id: LaneId<'_>,
+        open: &mut OpenLane,
+        count: u64,
+        rate_timer: Option<Timestamp>,
+    ) -> Result<Vec<u64>, StorageFault> {
+        // While a sweep cancels calls, read the next entry too, so that the front moves past the
+        // cancelled calls.
         let reads_next = rate_timer.is_some() || self.status.is_cancelling_calls();
         let limit = count as usize + usize::from(reads_next);
-        let id = LaneId { task: self.task, group_key, lane: open.id };
 
         let mut numbers = Vec::with_capacity(limit);
         for (due, number) in open.lane.scan_backlog(&ctx.staged, id, limit)? {
             open.lane.front = (due, number);
+            open.lane.has_call_at_front = false;
             open.is_changed = true;
-            if self.status.cancels_backlog_up_to(group_key, number) {
+            if self.status.cancels_backlog_up_to(id.group_key, number) {
                 break;
             }
 
@@ -334,13 +543,7 @@ impl<'a> LaneWriter<'a> {
                 set_rate_timer(ctx, &call, rate_timer)?;
             }
         }
-
-        // The calls can be read in advance, because admitting one changes no other call in the
-        // backlog.
-        for call in read_calls(ctx, self.task, &numbers)? {
-            self.admit(ctx, &mut open.lane, &call, &room.limits)?;
-        }
-        Ok(numbers.len() as u64)
+        Ok(numbers)
     }
 
     /// Returns how many calls a lane may admit, apart from the rate of its key.
@@ -351,14 +554,13 @@ impl<'a> LaneWriter<'a> {
         room: &KeyRoom,
     ) -> Result<u64, StorageFault> {
         let OpenLane { lane, .. } = open;
-        let is_dequeued = self.status.state == TaskState::Terminated;
-        if is_dequeued || self.status.pause.is_some() || room.limits.is_paused {
+        if !self.may_admit() || room.limits.is_paused || room.is_closed {
             return Ok(0);
         }
 
         let id = self.rotation_of(lane);
-        let mut rotation = *self.rotation(ctx, &id)?;
-        if lane.rotation != Some(id) {
+        let mut rotation = *self.rotation(ctx, id)?;
+        if lane.standing.rotation() != Some(id) {
             rotation.lanes += 1;
         }
         let free_places = rotation.places(room.limits.weight).saturating_sub(lane.counts[Admitted]);
@@ -373,59 +575,50 @@ impl<'a> LaneWriter<'a> {
     fn admit(
         &mut self,
         ctx: &mut ApplyContext<'_>,
-        lane: &mut Lane,
+        group_key: &str,
+        open: &mut OpenLane,
         old: &Run,
         limits: &GroupKeyLimits,
     ) -> Result<(), StorageFault> {
-        let turn = self.take_turn(ctx, lane, old, limits.weight)?;
-
         let mut new = old.clone();
+        new.adopt_policy(self.status);
+
+        let id = self.rotation_of(&open.lane);
+        let is_member = open.lane.standing.has_admitted_in(id);
+        let is_aside = open.lane.standing == Standing::Aside(id) || self.excludes_release(&new);
+        let standing = if is_aside { Standing::Aside(id) } else { Standing::Seated(id) };
+        self.set_standing(ctx, group_key, open, standing)?;
+
+        let rotation = *self.rotation(ctx, id)?;
+        let turn = open.take_turn((id, rotation), is_member, old, limits.weight);
         if let Some(call) = &mut new.call {
             let has_concurrency_limit = limits.concurrency.is_some();
             call.admission = CallAdmission { turn, has_concurrency_limit, rate: limits.rate };
         }
-        new.adopt_policy(self.status);
+
         new.rate_timer = None;
         new.state = state_in_group(ctx, &new)?;
         ctx.update_run(old, &new)
     }
 
-    /// Returns the turn of a call that a lane admits.
-    fn take_turn(
-        &mut self,
-        ctx: &ApplyContext<'_>,
-        lane: &mut Lane,
-        call: &Run,
-        weight: u32,
-    ) -> Result<u64, StorageFault> {
-        let id = self.rotation_of(lane);
-        let is_member = lane.rotation.as_ref() == Some(&id);
-        if !is_member {
-            self.set_rotation(ctx, lane, Some(id.clone()))?;
-        }
-
-        let rotation = *self.rotation(ctx, &id)?;
-        let next_turn = rotation.next_turn(is_member.then_some(lane.last_turn), weight);
-
-        if !is_member {
-            lane.last_turn = next_turn;
-            lane.last_passing_turn = None;
-        }
-
-        // A call that has started before is older than the other admitted calls of its lane. It
-        // passes them, unless that would cost another lane its turn.
-        let own_turn = if call.attempts_count > 0 && rotation.lanes == 1 {
-            let turn = rotation.passing_turn(lane.last_passing_turn, weight).min(next_turn);
-            lane.last_passing_turn = Some(turn);
-            Some(turn)
-        } else {
-            call.kept_turn()
-        };
-
-        let turn = own_turn.map_or(next_turn, |turn| turn.min(next_turn));
-        lane.last_turn = lane.last_turn.max(turn);
-        Ok(turn)
+    /// Whether some release of the job must not run an admitted call, because it has refused the
+    /// call's arguments, or is older than the code that has written its steps.
+    fn excludes_release(&self, call: &Run) -> bool {
+        let published = self.status.job.as_ref().map_or(0, |job| job.releases.len());
+        call.releases.as_ref().is_some_and(|releases| releases.len() < published)
     }
+}
+
+/// Has the free seats of all rotations of a job filled, after its last step of sweeping.
+pub(super) fn wake_lines(ctx: &mut ApplyContext<'_>, task: TaskId) -> Result<(), StorageFault> {
+    let rotations = keys::Rotation::with(task).records::<Rotation>(&ctx.staged, usize::MAX)?;
+    for (key, rotation) in rotations {
+        if rotation.seats_for_line() > 0 {
+            let (_, id) = keys::Rotation::parts(&key)?;
+            ctx.rotations_to_seat.entry(task).or_default().insert(id);
+        }
+    }
+    Ok(())
 }
 
 /// Counts a call in its lane.
@@ -433,8 +626,17 @@ fn add_call(lane: &mut Lane, place: &LanePlace, number: u64) {
     let position: (Timestamp, u64) = (place.due, number);
     if place.column == Backlog && (lane.counts[Backlog] == 0 || position < lane.front) {
         lane.front = position;
+        lane.has_call_at_front = true;
     }
     lane.counts[place.column] += 1;
+}
+
+/// Stops counting a call in its lane.
+fn remove_call(lane: &mut Lane, place: &LanePlace, number: u64) {
+    if place.column == Backlog && (place.due, number) == lane.front {
+        lane.has_call_at_front = false;
+    }
+    lane.counts[place.column] = lane.counts[place.column].saturating_sub(1);
 }
 
 /// Reads calls that an index lists, in the order of `numbers`.

@@ -9,7 +9,8 @@
 //!
 //! 1. [`track_call`] sees each write of a call, and collects the change in `ctx.call_changes`.
 //! 2. [`settle_calls`] runs between two commands. It adds the collected changes to the counters of
-//!    each job and lane, and admits calls to the places that are free.
+//!    each job and lane, admits calls to the places that are free, and gives free seats to the
+//!    lanes that wait for one.
 //!
 //! So a thousand reports in one log entry cost one write of the job's status and one read of its
 //! backlog.
@@ -18,12 +19,13 @@ use crate::apply::ctx::{ApplyContext, CallChange, CallPlace, LanePlace};
 use crate::apply::jobs::admission::LaneWriter;
 use crate::apply::jobs::enqueue::update_key;
 use crate::apply::jobs::failures::{call_failure_job, count_failure};
-use crate::apply::jobs::sweep::cancel_ahead_of_sweep;
+use crate::apply::jobs::sweep::{cancel_ahead_of_sweep, ensure_sweeping};
 use crate::apply::runs::fail_run;
 use crate::apply::steps::subtasks::count_subtasks;
 use crate::error::StorageFault;
 use crate::history::minute::start_of_minute;
 use crate::ids::TaskId;
+use crate::jobs::lanes::Rotation;
 use crate::jobs::{CallAdmission, CallStage, JobMinute};
 use crate::run::reason::{RequeueReason, RunReason};
 use crate::run::{Run, RunState, WaitReason};
@@ -113,6 +115,33 @@ pub(crate) fn settle_calls(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFaul
         call_failure_job(ctx, failed_run)?;
     }
 
+    settle_changes(ctx)?;
+
+    // The counters of all lanes are right now, which the limits of their keys rely on.
+    for (task, rotations) in std::mem::take(&mut ctx.rotations_to_seat) {
+        let Some(status) = ctx.find_status(task)? else { continue };
+        let mut lanes = LaneWriter::new(task, &status);
+        lanes.seat_lanes(ctx, rotations)?;
+        lanes.finish(ctx);
+    }
+    settle_changes(ctx)?;
+
+    // A lane may have left its seat free, because it can admit nothing or stands aside. If all
+    // have, no start would ever move their line again.
+    for (task, rotations) in std::mem::take(&mut ctx.rotations_to_seat) {
+        for id in rotations {
+            let rotation: Option<Rotation> = ctx.get(&Key::Rotation(task, id))?;
+            if rotation.is_some_and(|rotation| rotation.seated == 0) {
+                ensure_sweeping(ctx, task)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Adds the collected changes of calls to the counters of jobs and lanes, and lets those lanes
+/// admit calls.
+fn settle_changes(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
     // There are at most two rounds. The second round only counts the calls that the first round
     // has admitted.
     while !ctx.call_changes.is_empty() {

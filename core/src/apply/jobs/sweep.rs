@@ -18,7 +18,7 @@ use crate::alerts::problem::ProblemId;
 use crate::alerts::report::Incident;
 use crate::apply::alerts::problems::close_problem;
 use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
-use crate::apply::jobs::admission::LaneWriter;
+use crate::apply::jobs::admission::{LaneWriter, wake_lines};
 use crate::apply::jobs::backlog::return_call_if_outdated;
 use crate::apply::jobs::failures::dismiss_call;
 use crate::apply::jobs::retry_call;
@@ -30,8 +30,8 @@ use crate::ids::{RunId, TaskId, TaskRef};
 use crate::jobs::calls::{
     ALL_POSITIONS, FailureCause, Order, calls_with_key, scan_calls, scan_calls_of_group_key,
 };
-use crate::jobs::group_keys::read_lanes;
-use crate::jobs::lanes::{LaneColumn, LaneCounts, LaneId};
+use crate::jobs::group_keys::read_counts;
+use crate::jobs::lanes::{LaneColumn, LaneId};
 use crate::jobs::{CallFilter, CallPosition, CallStage, Refresh, Sweep, SweepAction, not_a_job};
 use crate::limits::{ITEMS_PER_COMMAND_MAX, SWEEPS_MAX};
 use crate::run::reason::StopReason;
@@ -106,6 +106,7 @@ pub(crate) fn take_step(ctx: &mut ApplyContext<'_>, task: TaskId) -> Result<Repl
         ctx.put(&Key::Sweeping(task), &next_refresh);
     } else {
         ctx.delete(&Key::Sweeping(task));
+        wake_lines(ctx, task)?;
     }
     ctx.update_status(task, &old, &status)?;
     Ok(Reply::Count { count: 1, more })
@@ -230,11 +231,7 @@ fn count_calls_of_group_key(
     group_key: &str,
     stages: &[CallStage],
 ) -> Result<u64, StorageFault> {
-    let mut counts = LaneCounts::default();
-    for (_, lane) in read_lanes(&ctx.staged, task, group_key)? {
-        counts += lane.counts;
-    }
-
+    let counts = read_counts(&ctx.staged, task, group_key)?;
     let count = |stage: &CallStage| match stage {
         CallStage::Scheduled => counts.scheduled(),
         CallStage::Backlog => counts[LaneColumn::Backlog] + counts[LaneColumn::Successor],
@@ -277,6 +274,18 @@ pub(crate) fn discard_calls(
 pub(crate) fn request_sweeping(ctx: &mut ApplyContext<'_>, task: TaskId, refresh: Refresh) {
     ctx.put(&Key::Sweeping(task), &refresh);
     ctx.emit_effect(LeaderHint::WakeSweeper);
+}
+
+/// Makes sure that the leader takes one more step for a job. The last step gives free seats to the
+/// lanes that wait for one.
+pub(super) fn ensure_sweeping(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+) -> Result<(), StorageFault> {
+    if ctx.get::<Refresh>(&Key::Sweeping(task))?.is_none() {
+        request_sweeping(ctx, task, Refresh::Done);
+    }
+    Ok(())
 }
 
 /// Takes one step of the job's oldest incomplete sweep, which examines up to `limit` calls.

@@ -16,11 +16,11 @@
 mod part;
 
 use part::{KEY_CAPACITY, end_of_prefix};
-pub use part::{KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry};
+pub use part::{KeyPart, KeyPrefix, KeyRange, LinePosition, ReadyPosition, TaskList, WaitingEntry};
 
 use super::{AuditLogPart, Pair, Table, View};
 use crate::error::StorageFault;
-use crate::ids::{RequestKey, RunId, SessionId, TaskId};
+use crate::ids::{RequestKey, RotationId, RunId, SessionId, TaskId};
 use crate::jobs::CallStage;
 use crate::run::RunOutcome;
 use crate::tables::codec::Kind;
@@ -381,7 +381,7 @@ define_keys! {
     /// A call, by the id that its caller has given it.
     ExternalId(namespace: &'a str, id: &'a str, run: RunId) in Jobs = 10;
     /// The lanes of a job that take turns.
-    Rotation(task: TaskId, priority: i8, queue: &'a str) in Jobs = 11 => Rotation;
+    Rotation(task: TaskId, id: RotationId) in Jobs = 11 => Rotation;
     /// The settings of a group key.
     GroupKey(task: TaskId, group_key: &'a str) in Jobs = 12 => GroupKeySettings;
 
@@ -391,7 +391,12 @@ define_keys! {
         task: TaskId, group_key: Option<&'a str>, stage: CallStage, ended: Timestamp, number: u64
     ) in Calls;
     /// A call in a lane of its job's backlog, by due time.
-    Backlog(task: TaskId, group_key: &'a str, lane: u64, due: Timestamp, number: u64) in Backlog;
+    Backlog(task: TaskId, group_key: &'a str, lane: u64, due: Timestamp, number: u64)
+        in Backlog = 1;
+    /// A lane that waits for a seat in its rotation.
+    LaneInLine(
+        task: TaskId, rotation: RotationId, position: LinePosition, group_key: &'a str, lane: u64
+    ) in Backlog = 2;
 
     /// The arguments of a call, if they are too large for the run's record.
     Arguments(run: RunId) in Payloads = 1 => Payload;

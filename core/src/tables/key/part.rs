@@ -6,7 +6,9 @@
 
 use std::marker::PhantomData;
 
-use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{AttemptToken, RotationId, RunId, SessionId, TaskId};
 use crate::jobs::CallStage;
 use crate::run::RunOutcome;
 use crate::tables::Table;
@@ -42,6 +44,19 @@ pub struct ReadyPosition {
     pub due: Timestamp,
     /// Run.
     pub run: RunId,
+}
+
+/// The place of a [lane](crate::jobs::lanes) in a line.
+///
+/// The lanes' next calls start in the order of these fields.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct LinePosition {
+    /// The turn of the lane's next call.
+    pub turn: u64,
+    /// Due time of the lane's front when it joined the line.
+    pub due: Timestamp,
+    /// Run number of that front.
+    pub number: u64,
 }
 
 /// Names one of the stored task lists, such as failing or paused tasks. Each list is sorted by a
@@ -126,6 +141,8 @@ struct_parts! {
     RunId { task, number }
     AttemptToken { index, position }
     SessionId { 0 }
+    RotationId { 0 }
+    LinePosition { turn, due, number }
 }
 
 /// The turn is written as its length and its significant bytes. That keeps its order, and nearly

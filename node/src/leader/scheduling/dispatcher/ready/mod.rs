@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 
 use sched_core::command::AssignItem;
 use sched_core::hash::identity_hash;
-use sched_core::ids::{RunId, TaskId};
+use sched_core::ids::{RotationId, RunId, TaskId};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::WorkerRequirements;
 use sched_core::run::queue::is_application_queue;
@@ -598,7 +598,7 @@ impl ReadyList {
 fn line_of(run: &Run, partition: PartitionId) -> Option<u64> {
     let queue = run.queue.as_deref().filter(|queue| is_application_queue(queue))?;
     let key = match run.releases {
-        Some(_) => Key::Rotation(run.id.task, partition.priority, queue),
+        Some(_) => Key::Rotation(run.id.task, RotationId::new(partition.priority, queue)),
         None => Key::Ready(partition.position(SORT_KEY_MAX)),
     };
     Some(identity_hash(&key.encode()))
