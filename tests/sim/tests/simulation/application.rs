@@ -26,6 +26,22 @@ const NODES: u64 = 3;
 /// Pause before a request is repeated on the next node.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// Returns the greeting of a worker of the application with one slot.
+pub(crate) fn hello(name: &str) -> pb::Hello {
+    let own = publish_request();
+    let labels =
+        [(APP_LABEL, own.app), (NAMESPACE_LABEL, own.namespace), (VERSION_LABEL, own.version)];
+    pb::Hello {
+        protocol_version: PROTOCOL_VERSION,
+        worker: name.to_owned(),
+        journal_low: sched_core::hash::identity_hash(name.as_bytes()),
+        slots: 1,
+        queues: vec![QUEUE.to_owned()],
+        labels: labels.map(|(label, value)| (label.to_owned(), value)).into(),
+        ..pb::Hello::default()
+    }
+}
+
 /// A worker of the application with one slot. Its job `STEPPED` performs `steps`, and all its other
 /// jobs succeed at once.
 pub(crate) struct Application {
@@ -39,21 +55,6 @@ impl Application {
         tokio::spawn(Self { name, port: Port::new(name), steps }.work());
     }
 
-    fn hello(&self) -> pb::Hello {
-        let own = publish_request();
-        let labels =
-            [(APP_LABEL, own.app), (NAMESPACE_LABEL, own.namespace), (VERSION_LABEL, own.version)];
-        pb::Hello {
-            protocol_version: PROTOCOL_VERSION,
-            worker: self.name.to_owned(),
-            journal_low: sched_core::hash::identity_hash(self.name.as_bytes()),
-            slots: 1,
-            queues: vec![QUEUE.to_owned()],
-            labels: labels.map(|(label, value)| (label.to_owned(), value)).into(),
-            ..pb::Hello::default()
-        }
-    }
-
     /// Polls for ever. Attempts run beside the polls, which keep their leases alive.
     async fn work(self) {
         let this = Arc::new(self);
@@ -62,7 +63,7 @@ impl Application {
         let mut node = 1;
 
         for seq in 1..u64::MAX {
-            let mut hello = this.hello();
+            let mut hello = hello(this.name);
             hello.held = held.keys().map(|(run, token)| attempt_to_wire(*run, *token)).collect();
             let request = pb::PollRequest {
                 hello: Some(hello),

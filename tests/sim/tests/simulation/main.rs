@@ -28,6 +28,7 @@ mod jobs;
 mod offline;
 mod old_copies;
 mod poller;
+mod prefetch;
 mod recorder;
 mod run;
 mod scenario;

@@ -126,7 +126,9 @@ pub(crate) async fn run(
             let mut batch = plan_dispatch_batch(&term, &mut slots, &mut list, &mut reports);
             if !batch.reports.is_empty() || !batch.planned.is_empty() {
                 let is_frequent = limiter.record_batch_and_check_if_frequent();
-                batch.is_deferred = is_frequent && !has_waiters_for_batch(&term, &batch).or_stop();
+                batch.is_deferred = is_frequent
+                    && !holds_up_free_slot(&list, &batch)
+                    && !has_waiters_for_batch(&term, &batch).or_stop();
 
                 *limiter.in_flight_count_mut(&batch) += 1;
                 in_flight.push(propose_dispatch_batch(&term, batch));
@@ -207,6 +209,13 @@ fn has_waiters_for_batch(
         }
     }
     Ok(false)
+}
+
+/// Whether delaying this batch could leave a slot idle that a run waits for. The slot of a reported
+/// attempt may be taken by a prefetched one, whose result the worker holds back meanwhile.
+fn holds_up_free_slot(list: &ReadyList, batch: &DispatchBatch) -> bool {
+    let holds_back_results = |report: &Report| report.link.awaits_reports.load(Ordering::Relaxed);
+    list.awaits_free_slot() && batch.reports.iter().any(holds_back_results)
 }
 
 /// Whether a deferred report may wait for the replica's batching delay, instead of only

@@ -338,6 +338,11 @@ impl ReadyList {
         !self.changed.is_empty() || self.full_scan_from.is_some()
     }
 
+    /// Whether a run waits for a free slot of a busy worker, because it cannot be prefetched.
+    pub(super) fn awaits_free_slot(&self) -> bool {
+        !self.awaiting_slot.is_empty()
+    }
+
     /// Whether work is left over. If so, another batch must start without waiting for a new event.
     pub(super) fn needs_another_batch(&self) -> bool {
         self.has_hit_limit || self.full_scan_from.is_some()
