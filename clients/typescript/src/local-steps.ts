@@ -73,6 +73,11 @@ export class LocalSteps {
     return [...this.#steps.values()].map((step) => ({ ...step }));
   }
 
+  /** Name of the oldest step that is open, or `null` if none is. */
+  get firstOpenName(): string | null {
+    return this.#open.keys().next().value ?? null;
+  }
+
   /** Stores or opens a step. Throws `Refused` if that exceeds a limit. */
   write(request: StepRequest, calls: readonly Call[], hasTryLeft: boolean): LocalStep {
     const { name, error, error_type, retry = hasTryLeft } = request;

@@ -130,6 +130,7 @@ class FakeCall implements Handle<unknown> {
   #resultJson: string | undefined;
   #tryNumber = 1;
   #attemptNumber = 0;
+  #isSuspended = false;
   readonly #steps = new LocalSteps();
 
   constructor(
@@ -162,7 +163,9 @@ class FakeCall implements Handle<unknown> {
   }
 
   async status(): Promise<Status> {
-    return { state: this.state, progress: null, message: "", reason: "", step: null };
+    const state = this.#isSuspended ? "PENDING" : this.state;
+    const step = this.#isSuspended ? this.#steps.firstOpenName : null;
+    return { state, progress: null, message: "", reason: "", step };
   }
 
   async cancel(): Promise<void> {
@@ -189,7 +192,10 @@ class FakeCall implements Handle<unknown> {
         }
       }
 
+      this.#isSuspended = true;
       await this.#steps.wake((request, calls) => this.#runSubtasks(request, calls));
+      this.#isSuspended = false;
+
       this.#tryNumber = 1;
       this.#attemptNumber++;
     }

@@ -338,6 +338,19 @@ test("the fake queue skips sleeps, takes answers, and times out other waits", as
   assert.deepEqual([await first.result(), await second.result()], [null, false]);
 });
 
+test("a suspended call of the fake queue names its step", async () => {
+  const app = new App("fake");
+  const part = app.job("part", () => handle.status());
+  const job = app.job("job", (_, { steps }) => steps.gather("parts", [part.prepare()]));
+
+  fakeQueue(app);
+  const handle = await job.enqueue();
+  const [{ state, step }] = await handle.result();
+
+  assert.deepEqual([state, step], ["PENDING", "parts"]);
+  assert.equal((await handle.status()).step, null);
+});
+
 test("subtasks get the headers of hooks, and their results pass their schema once", async () => {
   const app = new App("fake");
   app.aroundEnqueue((calls, headers, next) => (headers.count = `${calls.length}`) && next());
