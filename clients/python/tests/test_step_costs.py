@@ -40,7 +40,7 @@ def test_attempts_in_step_share_each_request() -> None:
 
 
 @pytest.mark.parametrize(
-    ("prefetch", "done_count", "slots", "expected"),
+    ("prefetch", "quick_count", "slots", "expected"),
     [
         (0, 70, 4, 64),
         (64, 40, 4, 64),
@@ -51,9 +51,9 @@ def test_attempts_in_step_share_each_request() -> None:
     ],
 )
 def test_only_a_worker_whose_slots_turn_over_quickly_prefetches(
-    prefetch: int, done_count: int, slots: int, expected: int
+    prefetch: int, quick_count: int, slots: int, expected: int
 ) -> None:
-    assert next_prefetch(prefetch, done_count, slots) == expected
+    assert next_prefetch(prefetch, quick_count, slots) == expected
 
 
 def read_metric(client: Client, name: str) -> int:

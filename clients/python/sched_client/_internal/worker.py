@@ -503,10 +503,10 @@ class Worker:
         while True:
             count_before = self._pool.quick_count
             await asyncio.sleep(PREFETCH_WINDOW)
-            done_count = self._pool.quick_count - count_before
+            quick_count = self._pool.quick_count - count_before
 
             slots = self._settings.slots
-            self._prefetch = next_prefetch(self._prefetch, done_count, slots)
+            self._prefetch = next_prefetch(self._prefetch, quick_count, slots)
             self._pool.refuse_beyond(self._prefetch)
 
     async def _drain_on_error(self, work: Coroutine[Any, Any, None]) -> None:
@@ -572,17 +572,17 @@ class Worker:
             )
 
 
-def next_prefetch(prefetch: int, done_count: int, slots: int) -> int:
-    """Returns the prefetch count after a window in which ``done_count`` jobs ended.
+def next_prefetch(prefetch: int, quick_count: int, slots: int) -> int:
+    """Returns the prefetch count after a window with ``quick_count`` short jobs.
 
     The count rises at once, but falls only when less than half of it is used.
     """
     # With fewer ends than slots, the jobs are slow or slots are idle, and a reserve
     # gains nothing. A change would make the cluster check all attempts of the worker.
-    useful_count = done_count if done_count >= slots else 0
+    useful_count = quick_count if quick_count >= slots else 0
     step = max(step for step in PREFETCH_STEPS if step <= useful_count)
 
-    if step > prefetch or done_count < max(prefetch, slots) / 2:
+    if step > prefetch or quick_count < max(prefetch, slots) / 2:
         return step
     return prefetch
 

@@ -417,7 +417,7 @@ class Pool:
         self.contact_at = now()
         """When the last successful poll was sent."""
         self.quick_count = 0
-        """Attempts that have started and ended."""
+        """Number of attempts that have ended within ``QUICK_SECONDS_MAX``."""
 
         self.template = Template(settings)
 
