@@ -157,6 +157,11 @@ def _lab(name: str, command: str, *inputs: str) -> Part:
     return Part(name, command.split(), list(inputs), needs=["test", "prove"])
 
 
+def _celery(part: str) -> Part:
+    inputs = ["tests/products", "clients/python", "clients/conformance"]
+    return _lab(f"celery-{part}", f"tests/products/run.sh {part}", *inputs)
+
+
 _SYSTEMD = ["tests/systemd", "tests/separation.sh", *SYSTEMD_LAB, *PACKAGE_FILES]
 _KUBERNETES = ["tests/kubernetes", "tests/separation.sh", "deploy"]
 _KUBERNETES += ["scripts/base-image.sh", "docs/guides/kubernetes.md"]
@@ -262,14 +267,9 @@ PARTS = [
         *["tests/neighbours", "scripts/nodes.sh", "clients/python", "deploy", "docs"],
         "examples/tasks.yaml",
     ),
-    *[
-        _lab(
-            f"celery-{part}",
-            f"tests/products/run.sh {part}",
-            *["tests/products", "clients/python", "clients/conformance"],
-        )
-        for part in ["own-5.7", "own-5.6", "pretix", "allianceauth"]
-    ],
+    # Some of Celery's tests expect a hundred tasks of one process within two seconds.
+    *[replace(_celery(part), is_alone=True) for part in ["own-5.7", "own-5.6"]],
+    *[_celery(part) for part in ["pretix", "allianceauth"]],
     _lab("bullmq-medusa", "tests/products/run.sh medusa", "tests/products", *LIBRARIES),
     Part(
         "api",
