@@ -134,7 +134,7 @@ fn a_seed_replays_to_the_same_trace() {
 
 /// Seeds that caught each mutant. They are tried first, to save time. After a change of the
 /// simulation they are like any others.
-const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 14] = [
+const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 15] = [
     (Mutant::FsyncSkipped, 2_433_363_436),
     (Mutant::AckBeforeCommit, 2_433_363_436),
     (Mutant::TokenIgnored, 1_953_943_434),
@@ -147,6 +147,7 @@ const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 14] = [
     (Mutant::DrainOutOfOrder, 2_433_363_436),
     (Mutant::ExclusiveJobKept, 8),
     (Mutant::GroupKeyDropped, 7),
+    (Mutant::JobConcurrencyRaised, 23),
     (Mutant::GroupKeyConcurrencyRaised, 7),
     (Mutant::GroupKeyRateRaised, 15),
 ];
