@@ -121,12 +121,16 @@ def test_the_jobs_of_the_readme_run(
 
 @pytest.mark.parametrize(
     ("page", "result"),
-    [("README.md", "5"), ("docs/tutorials/python.md", "Welcomed ann@example.org")],
+    [
+        ("README.md", "shipped with receipt-7"),
+        ("docs/tutorials/python.md", "Welcomed ann@example.org"),
+    ],
 )
 def test_the_tutorial_runs(
     client: Client, tmp_path: Path, page: str, result: str
 ) -> None:
-    (tmp_path / "jobs.py").write_text(blocks("python", REPOSITORY / page)[0])
+    jobs = [block for block in blocks("python", REPOSITORY / page) if "App(" in block]
+    (tmp_path / "jobs.py").write_text(jobs[0])
     (commands,) = (
         block for block in blocks("sh", REPOSITORY / page) if "jobs:app &" in block
     )
