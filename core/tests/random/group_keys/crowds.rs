@@ -308,7 +308,9 @@ fn rotations_share_the_seats_that_one_command_fills() {
     let mut world = World::with_crowd(1, &[], 0);
     for priority in [1, 2] {
         let mut calls: Vec<_> = (0..2 * SEATS).map(|number| call_of(&key_name(number))).collect();
-        calls.iter_mut().for_each(|call| call.options.priority = Some(priority));
+        for call in &mut calls {
+            call.options.priority = Some(priority);
+        }
         world.enqueue_calls(calls);
     }
 
