@@ -8,8 +8,10 @@
 //! cancelled id is remembered for a day, and [`has_cancelled_id`] is asked before each attempt. The
 //! same check ends a call that was spared because it had started, should it want another attempt.
 
+use crate::access::account::Fullness;
 use crate::access::denied_error;
 use crate::api_method::ApiMethod;
+use crate::apply::accounts::door::limit_growth;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::requests::register_key;
 use crate::apply::runs::stop_run;
@@ -60,6 +62,11 @@ pub(crate) fn cancel_by_id(
                 stop_run(ctx, status, &run, StopReason::Cancelled)
             })?;
         }
+    }
+
+    // An id that cancels nothing frees no room, and is stored for a day.
+    if unfinished.is_empty() {
+        limit_growth(ctx, Fullness::Full)?;
     }
     Ok(unfinished)
 }
