@@ -345,6 +345,14 @@ pub(crate) async fn list_runs(
     let states = parse_enums("states", &request.states, "a run state")?;
     let task = optional_task(request.task)?;
     let namespace = namespace_or_default(request.namespace.clone().unwrap_or_default());
+    validate_name("namespace", &namespace)?;
+    for (field, id) in [("request_id", &request.request_id), ("external_id", &request.external_id)]
+    {
+        if let Some(id) = id {
+            validate_name(field, id)?;
+        }
+    }
+
     let request_key =
         request.request_id.map(|key| RequestKey::Caller { namespace: namespace.clone(), key });
 
@@ -366,6 +374,9 @@ pub(crate) async fn list_runs(
     // Check that the caller may see the namespace, task and parent run that the request names.
     let (view, access) = api.read(ApiMethod::ListRuns).await?;
     filter.tasks.check_access(&access, ApiMethod::ListRuns)?;
+    if request.external_id.is_some() {
+        access.check_method(ApiMethod::ListRuns, Some(&namespace))?;
+    }
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     if filter.args_text.is_some() {
         let message = "expected a job, because the search is for calls";

@@ -5,6 +5,7 @@ use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::{Cluster, Plan, scenario, tasks};
 use sched_trust::Token;
+use tonic::Code;
 
 use crate::calls::collect_refusal_messages;
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, check_no_tasks, words};
@@ -127,6 +128,30 @@ fn only_declared_values_reach_a_command() {
             cluster.cli_ok(&["logs", "2:2"]).await?.trim_end() == "<us>",
             "a run keeps its values"
         );
+        Ok(())
+    });
+}
+
+#[test]
+fn list_takes_only_a_valid_external_id_in_the_callers_namespace() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let create = words("token create support --role runner -n shop --program");
+        let runner: Token = cluster.cli_ok(&create).await?.trim().parse()?;
+        let mut api = SchedulerClient::new(cluster.nodes[0].dial(&runner)?);
+
+        for (namespace, external_id, expected) in [
+            (Some("shop"), "order", None),
+            (Some("shop"), "order\0", Some(Code::InvalidArgument)),
+            (None, "order", Some(Code::PermissionDenied)),
+        ] {
+            let request = v1::ListRunsRequest {
+                namespace: namespace.map(str::to_owned),
+                external_id: Some(external_id.to_owned()),
+                ..v1::ListRunsRequest::default()
+            };
+            let code = api.list_runs(request).await.err().map(|status| status.code());
+            ensure!(code == expected, "{namespace:?}, {external_id:?}: {code:?}");
+        }
         Ok(())
     });
 }
