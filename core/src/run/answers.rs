@@ -54,7 +54,7 @@ pub struct Mailbox {
     pub last_number: u64,
     /// The answers that no wait has taken, the oldest first. Each has a record of its own.
     pub unread: Vec<AnswerId>,
-    /// Hashes of the names and values of the latest answers, the oldest first.
+    /// Hashes of the latest answers, the oldest first.
     pub recent: Vec<u64>,
 }
 
@@ -90,8 +90,11 @@ impl Answer {
         self.value.parse().ok()
     }
 
+    /// Returns the hash by which a repetition is recognized. A yes or a no is the same whoever sends
+    /// it. Other values are not, or a caller could test guesses of a value that is hidden from them.
     fn hash(&self) -> u64 {
-        identity_hash([self.name.as_str(), &self.value].join("\0").as_bytes())
+        let sender = if self.decision().is_some() { "" } else { &self.by };
+        identity_hash([self.name.as_str(), &self.value, sender].join("\0").as_bytes())
     }
 }
 
@@ -114,7 +117,7 @@ impl Mailbox {
         AnswerId { number: self.last_number, name: answer.name.clone() }
     }
 
-    /// Whether one of the latest answers has the same name and value.
+    /// Whether an answer repeats one of the latest answers.
     pub(crate) fn has_seen(&self, answer: &Answer) -> bool {
         self.recent.contains(&answer.hash())
     }
