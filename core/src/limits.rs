@@ -94,6 +94,9 @@ pub const UNREAD_ANSWERS_MAX: usize = 100;
 /// Number of its latest answers that a run recognizes if they are sent again.
 pub const RECOGNIZED_ANSWERS_MAX: usize = 16;
 
+/// Maximum number of callers that count as starters of a run beside its creator. The latest stay.
+pub const OTHER_STARTERS_MAX: usize = 16;
+
 /// Maximum number of names whose answers one wait takes.
 pub const WAIT_NAMES_MAX: usize = 16;
 

@@ -20,6 +20,9 @@ pub struct FollowedRun {
     pub params: Vec<(String, String)>,
     /// See [`Run::inputs`](crate::run::Run::inputs).
     pub inputs: Vec<(String, Vec<u8>)>,
+    /// Names of the callers that have started the upstream runs. They count as starters of the
+    /// downstream run too.
+    pub starters: Vec<String>,
 }
 
 impl FollowedRun {

@@ -518,6 +518,26 @@ pub struct Creator {
     pub name: String,
     /// Trace context of the request that created the run.
     pub trace: Option<TraceContext>,
+    /// Names of further callers without whom the run would not go on, the earliest first: the
+    /// starters of its upstream runs, and whoever has retried it after it was cancelled.
+    pub other_starters: Vec<String>,
+}
+
+impl Creator {
+    /// Returns the names of all callers that count as having started the run.
+    pub(crate) fn starters(&self) -> impl Iterator<Item = &String> {
+        let creator = Some(&self.name).filter(|name| !name.is_empty());
+        creator.into_iter().chain(&self.other_starters)
+    }
+}
+
+/// Appends a caller's name to a list of starters, which holds each name once and has a bound.
+pub(crate) fn add_starter(starters: &mut Vec<String>, name: &str) {
+    starters.retain(|other| other != name);
+    if starters.len() == limits::OTHER_STARTERS_MAX {
+        starters.remove(0);
+    }
+    starters.push(name.to_owned());
 }
 
 impl Run {

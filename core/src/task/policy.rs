@@ -141,6 +141,11 @@ impl Policy {
         !self.approvers.is_empty() || self.no_self_approval
     }
 
+    /// Whether the policy `approvers` lets the caller with this name answer.
+    pub fn admits_approver(&self, caller: &str) -> bool {
+        self.approvers.is_empty() || self.approvers.iter().any(|approver| approver == caller)
+    }
+
     /// Returns the overlap policy for the task's top-level runs. With `each_worker` this is always
     /// `Allow`, because `overlap` then applies to the child runs on each worker.
     pub fn task_overlap(&self) -> OverlapPolicy {

@@ -270,7 +270,11 @@ fn run() -> Run {
         snoozes: Snoozes { count: 2, since: Some(t(6)) },
         queue: Some("images".into()),
         result: b"done".to_vec(),
-        creator: Creator { name: "alice".into(), trace: Some(TRACE) },
+        creator: Creator {
+            name: "alice".into(),
+            trace: Some(TRACE),
+            other_starters: vec!["bob".into()],
+        },
         child: Some(Child {
             parent: 1,
             worker: "w".into(),
@@ -469,6 +473,7 @@ fn encodings_match_the_golden_files() {
         ended_at: t(2),
         params: run().params,
         inputs: run().inputs,
+        starters: vec!["alice".into()],
     };
     assert_golden(Kind::FollowedRun, &followed);
     let action = SpoolAction::Trigger { task: TaskId(1), params: vec![], request: None };

@@ -88,7 +88,9 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
         },
         "retry-calls" => {
             let from = line.options.get("from").map(|step| SweepAction::RetryFrom((*step).into()));
-            change(from.unwrap_or(SweepAction::Retry), &[CallStage::Failed])
+            let stage =
+                if line.has("cancelled") { CallStage::Discarded } else { CallStage::Failed };
+            change(from.unwrap_or(SweepAction::Retry), &[stage])
         }
         "cancel-calls" => change(SweepAction::Cancel, &CallStage::UNFINISHED),
         "dismiss-calls" => change(SweepAction::Cancel, &[CallStage::Failed]),

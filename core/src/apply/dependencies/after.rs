@@ -21,8 +21,8 @@ use std::mem::take;
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::dependencies::follow::{
-    add_input, add_run_to_follow, input_from, make_due_for_run_to_follow, name_or_id,
-    record_not_followed,
+    UpstreamInput, add_input, add_run_to_follow, input_from, make_due_for_run_to_follow,
+    name_or_id, record_not_followed,
 };
 use crate::apply::runs::record_skipped;
 use crate::dependencies::needs::needing_tasks;
@@ -172,7 +172,7 @@ fn input_from_ended_task(
     ctx: &ApplyContext<'_>,
     id: TaskId,
     status: &TaskStatus,
-) -> Result<Option<(String, Vec<u8>)>, StorageFault> {
+) -> Result<Option<UpstreamInput>, StorageFault> {
     let newest_id = RunId::new(id, status.newest_run);
     let newest = ctx.find_run(newest_id)?.filter(|run| !run.origin.is_backfill());
     if newest.is_none() && status.newest_run > 0 {
@@ -326,7 +326,7 @@ fn end_wait_for_upstream(
     status: &mut TaskStatus,
     upstream: TaskId,
     ended: TaskState,
-    input: Option<&(String, Vec<u8>)>,
+    input: Option<&UpstreamInput>,
 ) -> Result<(), StorageFault> {
     ctx.delete(&Key::Dependent(upstream, id));
     status.waits_for.retain(|other| *other != upstream);

@@ -18,12 +18,21 @@ use crate::history::ledger::{LedgerLineContent, MissedRange};
 use crate::ids::TaskId;
 use crate::limits;
 use crate::run::reason::NoRunReason;
-use crate::run::{Run, RunOrigin, RunState};
+use crate::run::{Run, RunOrigin, RunState, add_starter};
 use crate::tables::Key;
 use crate::task::{NextRun, ScheduleKind, Task, TaskStatus};
 
+/// What an ended upstream run passes on to a downstream run.
+pub(crate) struct UpstreamInput {
+    /// The upstream task's name, and the run's result.
+    named_result: (String, Vec<u8>),
+    /// Names of the callers that have started the run.
+    starters: Vec<String>,
+}
+
 impl NewRun {
-    /// Passes the origin, time, parameters and inputs from an upstream run on to the new run.
+    /// Passes the origin, time, parameters, inputs and starters from an upstream run on to the new
+    /// run.
     pub(crate) fn follow(&mut self, followed: FollowedRun) {
         let scheduled_at = followed.downstream_scheduled_at();
         if let Some(origin) = followed.origin {
@@ -32,6 +41,7 @@ impl NewRun {
         }
         self.params = followed.params;
         self.inputs = followed.inputs;
+        self.other_starters = followed.starters;
     }
 }
 
@@ -48,12 +58,17 @@ pub(crate) fn input_from(
     ctx: &ApplyContext<'_>,
     task: TaskId,
     run: Option<&Run>,
-) -> Result<(String, Vec<u8>), StorageFault> {
+) -> Result<UpstreamInput, StorageFault> {
     let result = match run {
         Some(run) if run.state == RunState::Finished => run.result.clone(),
         _ => Vec::new(),
     };
-    Ok((name_or_id(ctx, task)?, result))
+
+    let mut starters = Vec::new();
+    for name in run.iter().flat_map(|run| run.creator.starters()) {
+        add_starter(&mut starters, name);
+    }
+    Ok(UpstreamInput { named_result: (name_or_id(ctx, task)?, result), starters })
 }
 
 /// Appends an ended upstream run to a downstream task's backlog, and makes the downstream task
@@ -63,7 +78,7 @@ pub(crate) fn add_run_to_follow(
     id: TaskId,
     status: &mut TaskStatus,
     run: &Run,
-    input: &(String, Vec<u8>),
+    input: &UpstreamInput,
 ) -> Result<(), StorageFault> {
     let followed = FollowedRun {
         origin: Some(RunOrigin::After {
@@ -73,7 +88,8 @@ pub(crate) fn add_run_to_follow(
         }),
         ended_at: ctx.now(),
         params: run.params.clone(),
-        inputs: vec![input.clone()],
+        inputs: vec![input.named_result.clone()],
+        starters: input.starters.clone(),
     };
 
     let at = followed.downstream_scheduled_at();
@@ -99,12 +115,16 @@ pub(crate) fn add_input(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
     status: &mut TaskStatus,
-    input: &(String, Vec<u8>),
+    input: &UpstreamInput,
 ) -> Result<(), StorageFault> {
     // The inputs are collected in a single entry of the backlog, which has no origin.
     let earlier = take_run_to_follow(ctx, id, status)?;
-    let mut inputs = earlier.map(|earlier| earlier.inputs).unwrap_or_default();
-    inputs.push(input.clone());
+    let (mut inputs, mut starters) =
+        earlier.map(|earlier| (earlier.inputs, earlier.starters)).unwrap_or_default();
+    inputs.push(input.named_result.clone());
+    for name in &input.starters {
+        add_starter(&mut starters, name);
+    }
 
     let bytes: usize = inputs.iter().map(|(_, result)| result.len()).sum();
     if bytes > limits::INPUTS_BYTES_MAX {
@@ -112,7 +132,8 @@ pub(crate) fn add_input(
         return Ok(());
     }
 
-    let collected = FollowedRun { origin: None, ended_at: ctx.now(), params: Vec::new(), inputs };
+    let collected =
+        FollowedRun { origin: None, ended_at: ctx.now(), params: Vec::new(), inputs, starters };
     push_run_to_follow(ctx, id, status, &collected);
     Ok(())
 }

@@ -152,7 +152,7 @@ pub(super) fn add_call(
 
     let trace_header = call.options.headers.get("traceparent");
     let trace = trace_header.and_then(|text| text.parse().ok()).or(ctx.trace);
-    new.creator = Creator { name: ctx.by.clone(), trace };
+    new.creator = Creator { name: ctx.by.clone(), trace, other_starters: Vec::new() };
 
     // The replaced call may have been cancelled and retried, which must not exempt the new call
     // from its expiry.

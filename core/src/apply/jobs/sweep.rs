@@ -389,16 +389,20 @@ fn retry_unless_superseded(
         return Ok(false);
     }
 
+    // A sweep has no caller, who could be counted as a starter or checked against the approvers.
+    let status = ctx.find_status(run.id.task)?;
+    let policy = status.map(|status| status.policy).unwrap_or_default();
+    if policy.no_self_approval && run.state == RunState::Terminated {
+        return Ok(false);
+    }
+
     let Some(first_step) = from else {
         retry_call(ctx, run)?;
         return Ok(true);
     };
 
-    // A sweep has no caller, who could be checked against the approvers of each call.
     let has_step = ctx.get::<Step>(&Key::Step(run.id, first_step))?.is_some();
-    let status = ctx.find_status(run.id.task)?;
-    let controls_answers = status.is_some_and(|status| status.policy.controls_answers());
-    if !has_step || controls_answers || run.abandoned_gather().is_some() {
+    if !has_step || policy.controls_answers() || run.abandoned_gather().is_some() {
         return Ok(false);
     }
 

@@ -105,8 +105,7 @@ fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Ru
     run.policy.placement.prefer.clear();
     run.queue.clone_from(&parent.queue);
 
-    run.creator.name.clone_from(&parent.creator.name);
-    run.creator.trace = parent.creator.trace;
+    run.creator.clone_from(&parent.creator);
     run.child = Some(Child {
         parent: parent.id.number,
         worker: worker.to_owned(),

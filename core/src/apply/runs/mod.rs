@@ -67,6 +67,8 @@ pub(crate) struct NewRun {
     pub(crate) scheduled_at: Timestamp,
     pub(crate) params: Vec<(String, String)>,
     pub(crate) inputs: Vec<(String, Vec<u8>)>,
+    /// See [`Creator::other_starters`].
+    pub(crate) other_starters: Vec<String>,
 }
 
 /// Whether a run that is new, or runs again, must wait for other runs of its task.
@@ -114,7 +116,11 @@ pub(crate) fn create_run(
         params,
         inputs: new.inputs,
         state: RunState::Pending(Deferred),
-        creator: Creator { name: ctx.by.clone(), trace: ctx.trace },
+        creator: Creator {
+            name: ctx.by.clone(),
+            trace: ctx.trace,
+            other_starters: new.other_starters,
+        },
         needs: new_needs(ctx, status, &new.origin)?,
         ..Run::new(id, status, new.origin, new.scheduled_at)
     };

@@ -26,7 +26,7 @@ use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::run::WaitReason::{Deferred, Delayed};
 use crate::run::reason::{RequeueReason, RunReason};
-use crate::run::{AttemptEnd, Run, RunState};
+use crate::run::{AttemptEnd, Run, RunState, add_starter};
 use crate::task::{RetryPolicy, TaskStatus};
 
 /// Handles `Retry`.
@@ -50,6 +50,7 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
         return Err(wrong_run_state(&run, expected).into());
     }
     reject_if_dequeued(id.task, &status, "runs of a dequeued task cannot be retried")?;
+    let run = note_reviver(ctx, run)?;
 
     if run.call.is_some() {
         if status.is_cancelling_calls_of(run.group_key()) {
@@ -62,6 +63,19 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
         retry_ended_run(ctx, &status, &run)?;
     }
     Ok(reply)
+}
+
+/// Counts the caller as a starter of a run that was cancelled, because its first starter may have
+/// withdrawn it. Returns the run as it is stored.
+fn note_reviver(ctx: &mut ApplyContext<'_>, old: Run) -> Result<Run, StorageFault> {
+    if old.state != RunState::Terminated {
+        return Ok(old);
+    }
+
+    let mut run = old.clone();
+    add_starter(&mut run.creator.other_starters, &ctx.by);
+    ctx.update_run(&old, &run)?;
+    Ok(run)
 }
 
 /// Gives a failed or terminated run a new round of tries, with its task's current policies. Stores

@@ -55,7 +55,7 @@ pub(crate) fn trigger_now(
 
     let mut status = old.clone();
     let new =
-        NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
+        NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), ..NewRun::default() };
     let run = create_run(ctx, id, &mut status, new, initial_state)?;
     if parent.is_none() {
         replace_runs(ctx, &mut status, run, StopReason::ReplacedManually)?;

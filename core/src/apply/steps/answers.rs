@@ -78,7 +78,7 @@ pub(super) fn require_approver(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<
     let policy = &status.policy;
     let caller = &ctx.by;
 
-    if !policy.approvers.is_empty() && !policy.approvers.contains(caller) {
+    if !policy.admits_approver(caller) {
         let approvers = policy.approvers.join(", ");
         let message = format!("{caller} is not an approver of run {}; ask {approvers}", run.id);
         return Err(denied_error(message).into());
@@ -87,7 +87,8 @@ pub(super) fn require_approver(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<
     if policy.no_self_approval {
         // The starter of a run also counts as the starter of its subtasks.
         let root = ctx.find_run(run.root())?;
-        if root.iter().chain([run]).any(|run| run.creator.name == *caller) {
+        let mut starters = root.iter().chain([run]).flat_map(|run| run.creator.starters());
+        if starters.any(|starter| starter == caller) {
             let message = format!("{caller} has started run {}; someone else must decide", run.id);
             return Err(denied_error(message).into());
         }
@@ -208,13 +209,15 @@ fn add_to_mailbox(ctx: &mut ApplyContext<'_>, run: &mut Run, answer: &Answer) {
 }
 
 /// Closes an open wait with the oldest answer in the mailbox that it takes, if there is one. A wait
-/// for yes or no drops other answers on its way. The caller must store `run` and `step`.
+/// for yes or no drops other answers on its way. A task that controls its answers drops all, as
+/// they came before its policy did. The caller must store `run` and `step`.
 pub(super) fn take_answer(
     ctx: &mut ApplyContext<'_>,
     run: &mut Run,
     step: &mut Step,
-) -> Result<(), StorageFault> {
+) -> Result<(), HandlerError> {
     let run_id = run.id;
+    let takes_early_answers = !ctx.shared_status(run_id.task)?.policy.controls_answers();
     let steps = run.steps.get_or_insert_default();
 
     while let Some(position) = steps
@@ -226,7 +229,9 @@ pub(super) fn take_answer(
         let id = steps.mailbox.unread.remove(position);
         let answer = remove_answer(ctx, run_id, &id)?;
         steps.bytes -= answer.bytes();
-        if !step.is_boolean || answer.decision().is_some() {
+
+        let fits = !step.is_boolean || answer.decision().is_some();
+        if fits && takes_early_answers {
             close_wait(step, id, answer);
             break;
         }

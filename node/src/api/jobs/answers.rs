@@ -70,7 +70,10 @@ fn prepare(
     }
 
     let value = check_value(&name, request.value_json)?;
+
+    // `apply` refuses a caller who is no approver. A mismatch would tell them what the wait takes.
     if let Some(run) = &run
+        && task_and_status(view, run.id.task)?.1.policy.admits_approver(&access.name)
         && let Some(wait) = run.find_open_wait(view, &name, now).or_stop()
         && let Some(expected) = wait.expected_answer(&name)
         && let Some(mismatch) = find_mismatch(&expected.schema, &value)
