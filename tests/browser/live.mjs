@@ -109,6 +109,37 @@ await test("live", async (open) => {
     assert((await fetchPage()).includes(`<b>rate ${rate}</b>`), `an update undoes ${rate}`);
   }
 
+  // No update starts while a form is under way. It could take the action's message, which is shown
+  // only once.
+  const requestedPaths = await page.evaluate(async () => {
+    const { fetch } = window;
+    let paths = [];
+    window.fetch = (url, options) => {
+      paths.push(new URL(url).pathname);
+      return fetch(url, options);
+    };
+
+    const askForUpdate = () => document.dispatchEvent(new Event("visibilitychange"));
+    const waitForEndOfUpdate = () =>
+      new Promise((resolve) => {
+        new MutationObserver(resolve).observe(document.querySelector("#live"), { childList: true });
+      });
+
+    // Wait until no update is loading, because that alone would hold back the next.
+    askForUpdate();
+    do {
+      paths = [];
+      await waitForEndOfUpdate();
+    } while (paths.length > 0);
+
+    document.querySelector("button[value=pause]").click();
+    askForUpdate();
+    window.fetch = fetch;
+    return paths;
+  });
+  assert.deepEqual(requestedPaths, ["/ui/act"]);
+  await page.getByText("shop.sync: paused.").waitFor();
+
   // Twelve tabs load over HTTP/1.1, and are live. With a stream for each tab, the seventh would
   // never get a connection.
   const tabs = [];

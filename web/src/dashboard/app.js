@@ -295,6 +295,9 @@ function runPage() {
   let isOutdated = false;
   // Whether the response to a form was shown after the current update had been requested.
   let isOvertaken = false;
+  // The number of forms that wait for their response. No update starts meanwhile. It could take the
+  // action's message, which is shown only once, and show it before the response resets the forms.
+  let sentFormCount = 0;
   let retryTimer;
   // The sections that the user has expanded.
   const openedSections = new Set();
@@ -343,7 +346,8 @@ function runPage() {
       return;
     }
 
-    if (isLoading || (isAutomatic && (document.hidden || isBusy()))) {
+    const isRequesting = isLoading || sentFormCount > 0;
+    if (isRequesting || (isAutomatic && (document.hidden || isBusy()))) {
       isOutdated = true;
       return;
     }
@@ -506,6 +510,7 @@ function runPage() {
       return;
     }
     form.dataset.sent = "1";
+    sentFormCount += 1;
 
     const body = new URLSearchParams(new FormData(form, event.submitter));
     try {
@@ -519,6 +524,7 @@ function runPage() {
       liveIndicator.textContent = "no answer, try again";
     } finally {
       delete form.dataset.sent;
+      sentFormCount -= 1;
       updateLiveState();
     }
   }
