@@ -147,3 +147,72 @@ fn warn_if_unread(view: &impl View, run: Option<RunId>, name: &str) -> Vec<Strin
     }
     warnings
 }
+
+#[cfg(test)]
+mod tests {
+    use sched_core::access::AllowList;
+    use sched_core::command::AssignItem;
+    use sched_core::run::answers::ExpectedAnswer;
+    use sched_core::run::steps::{StepAction, Wait};
+    use sched_core::schedule::Schedule;
+    use sched_core::tables::MemTables;
+    use sched_core::task::{EncodedAction, PolicySpec, TaskSpec};
+    use sched_core::{AttemptToken, SessionId, TaskId};
+    use sched_proto::convert::to_wire;
+
+    use super::*;
+    use crate::api::lists::tests::{access, apply, submit};
+    use crate::testing::session_open_command;
+
+    /// Returns tables with a run that waits for a region, which only `ann` may give.
+    fn waiting_for_region(run: RunId) -> MemTables {
+        let spec = TaskSpec {
+            policy: PolicySpec::parse([("approvers", "ann")]).unwrap(),
+            ..TaskSpec::new(Schedule::Now, EncodedAction::default())
+        };
+        let region = ExpectedAnswer { name: "region".into(), schema: r#"{"enum":["eu"]}"#.into() };
+        let wait = Wait {
+            timeout_ms: 60_000,
+            prompt: String::new(),
+            is_boolean: false,
+            expected: vec![region],
+            unfit: None,
+        };
+
+        let token = |index| AttemptToken { index, position: 0 };
+        let action = StepAction::Wait(wait);
+        let commands = [
+            submit(spec),
+            session_open_command(),
+            Command::Assign { items: vec![AssignItem::new(run, SessionId(token(2)))] },
+            Command::Step { run, token: token(3), name: "region".into(), action },
+        ];
+
+        let mut tables = MemTables::new();
+        for (index, command) in (1..).zip(commands) {
+            apply(&mut tables, index, 1, command);
+        }
+        tables
+    }
+
+    #[test]
+    fn only_an_approver_learns_what_a_wait_takes() {
+        let run = RunId::new(TaskId(1), 1);
+        let tables = waiting_for_region(run);
+
+        for (name, gets_mismatch) in [("ann", true), ("eve", false)] {
+            let caller = Access { name: name.into(), ..access(AllowList::ANY) };
+            let request = v1::AnswerRequest {
+                run: Some(to_wire::run_id(run)),
+                name: "region".into(),
+                value_json: r#""us""#.into(),
+                ..Default::default()
+            };
+
+            let result = prepare(&tables, &caller, request, Timestamp::from_millis(2000));
+            let message = result.err().map(|error| error.0.message().to_owned());
+            let names_region = message.as_ref().is_some_and(|message| message.contains("eu"));
+            assert_eq!(names_region, gets_mismatch, "{name}: {message:?}");
+        }
+    }
+}
