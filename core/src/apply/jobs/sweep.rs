@@ -38,7 +38,7 @@ use crate::run::reason::StopReason;
 use crate::run::steps::Step;
 use crate::run::{Run, RunState};
 use crate::tables::{Key, Table, View, keys};
-use crate::task::{TaskState, TaskStatus};
+use crate::task::{Policy, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Number of complete sweeps that a job keeps when another sweep starts.
@@ -311,8 +311,10 @@ fn continue_sweep(
         }
 
         let has_changed = match &sweep.action {
-            SweepAction::Retry => retry_unless_superseded(ctx, &run, None)?,
-            SweepAction::RetryFrom(step) => retry_unless_superseded(ctx, &run, Some(step))?,
+            SweepAction::Retry => retry_unless_superseded(ctx, &status.policy, &run, None)?,
+            SweepAction::RetryFrom(step) => {
+                retry_unless_superseded(ctx, &status.policy, &run, Some(step))?
+            }
             SweepAction::Cancel => cancel_call(ctx, status, &run)?,
         };
         if has_changed {
@@ -368,6 +370,7 @@ fn next_calls_of_sweep(
 /// the later call's work.
 fn retry_unless_superseded(
     ctx: &mut ApplyContext<'_>,
+    policy: &Policy,
     run: &Run,
     from: Option<&str>,
 ) -> Result<bool, StorageFault> {
@@ -390,8 +393,6 @@ fn retry_unless_superseded(
     }
 
     // A sweep has no caller, who could be counted as a starter or checked against the approvers.
-    let status = ctx.find_status(run.id.task)?;
-    let policy = status.map(|status| status.policy).unwrap_or_default();
     if policy.no_self_approval && run.state == RunState::Terminated {
         return Ok(false);
     }
