@@ -115,16 +115,7 @@ fn release(version: &str) -> ReleaseId {
 }
 
 fn success(now: Timestamp) -> RunResult {
-    RunResult {
-        verdict: Verdict::Success,
-        exit_code: None,
-        started_at: now,
-        ended_at: now,
-        output_tail: Vec::new(),
-        result: Vec::new(),
-        usage: None,
-        error: None,
-    }
+    RunResult::new(Verdict::Success, now, now)
 }
 
 fn assert_within_rate(starts: &[Timestamp], rate: Option<Rate>) {

@@ -187,16 +187,7 @@ impl AssignedAttempt {
         tracing::warn!(%run, attempt = %token, ?verdict, "attempt not started");
 
         let now = term.clock.now();
-        let result = Box::new(RunResult {
-            verdict,
-            exit_code: None,
-            started_at: now,
-            ended_at: now,
-            output_tail: Vec::new(),
-            result: Vec::new(),
-            usage: None,
-            error: None,
-        });
+        let result = Box::new(RunResult::new(verdict, now, now));
         let command = Command::Complete { run, token, session, position: None, result };
 
         term.reports.push(Report {
