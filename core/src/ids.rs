@@ -211,7 +211,7 @@ pub fn ids_issued_at_most(since: Timestamp, now: Timestamp) -> u64 {
     elapsed_ms.saturating_add(CLOCK_LAG_MS_MAX).saturating_mul(IDS_PER_MS_MAX)
 }
 
-/// Identifies a [rotation](crate::jobs::lanes) among those of its job.
+/// Id of a [rotation](crate::jobs::lanes): a hash of its priority and queue.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct RotationId(pub u64);
 

@@ -67,7 +67,7 @@ async fn update(
     let key = cluster.client.call(request).await?;
     cluster.print(&key, |key| format_group_keys(std::slice::from_ref(key)))?;
 
-    // Settings can come before a key's first call, so a mistyped key is no error.
+    // An unknown key gets only a warning, because settings may precede its first call.
     if !key.has_open_calls() {
         output::print_notice("this key has no calls at present");
     }

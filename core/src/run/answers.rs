@@ -90,8 +90,8 @@ impl Answer {
         self.value.parse().ok()
     }
 
-    /// Returns the hash by which a repetition is recognized. A yes or a no is the same whoever
-    /// sends it. Other values are not, or a caller could test guesses of a hidden value.
+    /// Returns the hash for detecting duplicate answers. It includes the sender, so that other
+    /// callers cannot test guesses of a hidden value. The hash of a yes or no omits the sender.
     fn hash(&self) -> u64 {
         let sender = if self.decision().is_some() { "" } else { &self.by };
         identity_hash([self.name.as_str(), &self.value, sender].join("\0").as_bytes())

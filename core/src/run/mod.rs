@@ -518,8 +518,8 @@ pub struct Creator {
     pub name: String,
     /// Trace context of the request that created the run.
     pub trace: Option<TraceContext>,
-    /// Names of further callers without whom the run would not go on, the earliest first: the
-    /// starters of its upstream runs, and whoever has retried it after it was cancelled.
+    /// Names of the other callers that count as starters, oldest first. These are the starters of
+    /// the upstream runs, and the callers that retried the run after it was cancelled.
     pub other_starters: Vec<String>,
 }
 

@@ -31,7 +31,7 @@ fn group_key_gets_no_lane_beyond_its_limit() {
     const MAX: usize = LANES_PER_GROUP_KEY_MAX;
     let mut world = World::new(1, &[]);
 
-    // The lanes of one request, and those of one log entry, are not stored yet when they count.
+    // The limit must also count the new lanes of the same request or log entry.
     assert_eq!(world.apply(enqueue_for_queues("ann", 0..=MAX)), None);
     let entry = vec![enqueue_for_queues("ann", 0..MAX), enqueue_for_queues("ann", [MAX])];
     assert_eq!(world.apply_all(entry), None);

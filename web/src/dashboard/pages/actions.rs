@@ -676,7 +676,7 @@ impl ItemAction<'_> {
             v1::UpdateGroupKeyRequest { request: key, task: self.task(), group_key, ..change };
         let reply = self.request.send(update).await?;
 
-        // Settings can come before a key's first call, so a mistyped key is no error.
+        // An unknown key gets only a warning, because settings may precede its first call.
         let message = self.done_message(Some(&reply.group_key));
         let warning =
             if reply.has_open_calls() { "" } else { " This key has no calls at present." };
