@@ -65,7 +65,9 @@ pub(crate) fn enqueue(
         let mut status = old.clone();
         for call in job_calls {
             check_lane_count(ctx, task, &call.options)?;
-            let run = add_call(ctx, task, &mut status, call)?;
+            let creator =
+                Creator { name: ctx.by.clone(), trace: ctx.trace, other_starters: Vec::new() };
+            let run = add_call(ctx, task, &mut status, call, creator)?;
             runs.push(run);
         }
         ctx.update_status(task, &old, &status)?;
@@ -110,6 +112,7 @@ pub(super) fn add_call(
     task: TaskId,
     status: &mut TaskStatus,
     call: &NewCall,
+    creator: Creator,
 ) -> Result<RunId, StorageFault> {
     let old = prepare_merge(ctx, task, status, call)?;
     let now = ctx.now();
@@ -151,8 +154,8 @@ pub(super) fn add_call(
     new.call = Some(Box::new(details));
 
     let trace_header = call.options.headers.get("traceparent");
-    let trace = trace_header.and_then(|text| text.parse().ok()).or(ctx.trace);
-    new.creator = Creator { name: ctx.by.clone(), trace, other_starters: Vec::new() };
+    let trace = trace_header.and_then(|text| text.parse().ok()).or(creator.trace);
+    new.creator = Creator { trace, ..creator };
 
     // The replaced call may have been cancelled and retried, which must not exempt the new call
     // from its expiry.

@@ -26,7 +26,7 @@ use crate::jobs::calls::FailureCause;
 use crate::jobs::{CallOptions, FAILURE_JOB, NewCall, ReleaseId};
 use crate::limits::FAILURE_CAUSES_MAX;
 use crate::run::reason::RunReason;
-use crate::run::{Run, RunState};
+use crate::run::{Creator, Run, RunState, add_starter};
 use crate::tables::{Key, keys};
 use crate::task::{Task, TaskSpec, TaskState, TaskStatus};
 
@@ -152,6 +152,7 @@ pub(super) fn call_failure_job(
     let Some(Task { spec, .. }) = ctx.get(&Key::Task(failed.id.task))? else { return Ok(()) };
     let Some((task, old)) = find_failure_job(ctx, failed.id.task, &spec)? else { return Ok(()) };
 
+    let creator = creator_of_failure_call(ctx, &failed)?;
     let CallOptions { queue, headers, .. } =
         failed.call.map(|call| call.options).unwrap_or_default();
     let queue = queue.or(spec.action.queue);
@@ -161,14 +162,24 @@ pub(super) fn call_failure_job(
         ..NewCall::default()
     };
 
-    // The new call takes its creator and trace from `ctx`, and must have those of the failed run.
-    // The two fields need no restoring, because each command sets them.
-    ctx.by = failed.creator.name;
-    ctx.trace = failed.creator.trace;
-
     let mut status = old.clone();
-    add_call(ctx, task, &mut status, &call)?;
+    add_call(ctx, task, &mut status, &call, creator)?;
     ctx.update_status(task, &old, &status)
+}
+
+/// Returns the creator of a failed run, with all callers that count as its starters. For a subtask,
+/// these include the starters of its root.
+fn creator_of_failure_call(ctx: &ApplyContext<'_>, failed: &Run) -> Result<Creator, StorageFault> {
+    let mut creator = failed.creator.clone();
+
+    if failed.root() != failed.id
+        && let Some(root) = ctx.find_run(failed.root())?
+    {
+        for name in root.creator.starters() {
+            add_starter(&mut creator.other_starters, name);
+        }
+    }
+    Ok(creator)
 }
 
 /// Returns the id and the status of the [`FAILURE_JOB`] that handles the failures of the job
