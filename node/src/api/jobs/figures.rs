@@ -38,7 +38,7 @@ use crate::state;
 const SEARCHED_LANES_MAX: usize = 16;
 
 /// Maximum number of group keys with a pause or a rate of their own whose backlogs are read for the
-/// time until a job's backlog is empty.
+/// time until a job's backlog is empty. A job with more such keys has no estimate.
 const SLOW_GROUP_KEYS_MAX: usize = 256;
 
 /// Time over which the percentiles of waits and durations are taken.
@@ -238,7 +238,7 @@ impl JobReader {
 }
 
 /// Returns the longest time that a group key needs at its rate to start its waiting calls. Returns
-/// `None` if a paused key has waiting calls.
+/// `None` if a paused key has waiting calls, or if too many keys would have to be examined.
 ///
 /// Beside the keys with settings, this examines the key of the job's `oldest` waiting call. That is
 /// the key that a rate for each key has held back for longest.
@@ -248,14 +248,17 @@ fn slowest_group_key_ms(
     settings: &BTreeMap<String, GroupKeySettings>,
     oldest: &Run,
 ) -> Result<Option<u64>, StorageFault> {
-    let slow_keys = settings
+    let slow_keys: Vec<&str> = settings
         .iter()
         .filter(|(_, settings)| settings.paused_since.is_some() || settings.rate.is_some())
         .map(|(group_key, _)| group_key.as_str())
-        .take(SLOW_GROUP_KEYS_MAX);
+        .collect();
+    if slow_keys.len() > SLOW_GROUP_KEYS_MAX {
+        return Ok(None);
+    }
 
     let mut slowest_ms = 0;
-    for group_key in slow_keys.chain([oldest.group_key()]) {
+    for group_key in slow_keys.into_iter().chain([oldest.group_key()]) {
         let own = settings.get(group_key).copied().unwrap_or_default();
         let limits = GroupKeyLimits::new(status, group_key, own);
         if !limits.is_paused && limits.rate.is_none() {
@@ -437,6 +440,20 @@ mod tests {
             let v1::Job { drained_in_ms, paused_group_keys, .. } = job.read_figures();
             assert_eq!((drained_in_ms, paused_group_keys), expected, "{policies:?} {change:?}");
         }
+    }
+
+    #[test]
+    fn backlog_has_no_estimate_if_not_all_slow_group_keys_are_examined() {
+        let mut job = Job::new(&[]);
+        let change = GroupKeyChange { is_paused: Some(true), ..GroupKeyChange::default() };
+
+        // Only `bob` has calls, and its name comes last.
+        let idle_keys = (0..SLOW_GROUP_KEYS_MAX).map(|number| number.to_string());
+        for group_key in idle_keys.chain(["bob".to_owned()]) {
+            job.apply(3, Command::UpdateGroupKey { task: TaskRef::Id(JOB), group_key, change });
+        }
+
+        assert_eq!(job.read_figures().drained_in_ms, None);
     }
 
     #[test]
