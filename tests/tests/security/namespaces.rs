@@ -19,12 +19,15 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use sched_core::access::Role;
 use sched_core::api_method::{ApiMethod, ExpectedDuration};
+use sched_core::jobs::{APP_LABEL, NAMESPACE_LABEL, VERSION_LABEL};
 use sched_proto::rpc::BytesCodec;
+use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_proto::{v1, worker as pb};
 use sched_tests::impostor::{FakeWorker, hello};
 use sched_tests::keys::Link;
 use sched_tests::{Cluster, Plan, scenario, tasks};
+use sched_trust::Token;
 use tokio::task::JoinSet;
 use tonic::{Code, Request, Status};
 
@@ -45,6 +48,38 @@ const BANK_TASKS: [&str; 6] = [
     "--name canary-queued --queue canary --group canary:1",
     "--name canary-idle --queue idle",
 ];
+/// The job of `bank`, with the next id. Its first call runs, and waits for an answer.
+const BANK_JOB: &str = "vault.open";
+const BANK_JOB_ID: u64 = BANK_TASKS.len() as u64 + 1;
+/// The number of the job's only call that has finished.
+const FINISHED_CALL: u64 = 2;
+/// The fields that say which object a request means, or that it needs to be valid.
+const SUBJECT_FIELDS: &[&str] = &[
+    "app",
+    "calendar",
+    "id",
+    "in_ms",
+    "item",
+    "items",
+    "name",
+    "namespace",
+    "number",
+    "queue",
+    "request",
+    "resolution",
+    "run",
+    "secret_sha256",
+    "spec",
+    "task",
+    "to_unix_ms",
+    "token_index",
+    "token_position",
+    "value",
+    "value_json",
+    "version",
+];
+/// The figures of a job that change as time passes.
+const FIGURES_OF_TIME: [&str; 3] = ["arrivals_per_minute", "ends_per_minute", "drained_in_ms"];
 
 /// Returns the three words of each line of [`WIRE`] that begins with a name and a dot, without
 /// these.
@@ -53,104 +88,108 @@ fn members_of(name: &str) -> impl Iterator<Item = [&'static str; 3]> {
     members.filter_map(|line| <[&str; 3]>::try_from(words(line)).ok())
 }
 
-/// Encodes a random message. Fields that say which object is meant are nearly always set, and
-/// others sometimes.
-fn generate(message: &str, random: &mut StdRng) -> Vec<u8> {
-    let mut bytes = match message {
-        "sched.v1.RequestKey" => return tasks::caller_request_key().encode_to_vec(),
-        // Later fields of a message replace earlier ones, so a valid task is the base of a random
-        // one.
-        "sched.v1.TaskSpec" => sample_spec(random).encode_to_vec(),
-        _ => Vec::new(),
-    };
-    for [name, number, kind] in members_of(message).filter(|[name, ..]| !name.contains('.')) {
-        let is_subject = [
-            "request",
-            "namespace",
-            "name",
-            "task",
-            "run",
-            "id",
-            "number",
-            "item",
-            "items",
-            "spec",
-            "calendar",
-        ]
-        .contains(&name)
-            || [
-                "queue",
-                "value",
-                "app",
-                "version",
-                "resolution",
-                "to_unix_ms",
-                "in_ms",
-                "secret_sha256",
-            ]
-            .contains(&name);
-        let chance = match message {
-            // An answer names either a run or a task.
-            "sched.v1.AnswerRequest" if ["run", "task"].contains(&name) => 0.5,
-            _ if is_subject || name == "value_json" => 0.95,
-            "sched.v1.EnqueueRequest" | "sched.v1.NewCall"
-                if ["calls", "job", "args"].contains(&name) =>
-            {
-                0.95
-            }
-            "sched.v1.TaskSpec" | "sched.v1.NewCall" => 0.05,
-            _ => 0.25,
+/// Generates requests that point at the objects of `bank`.
+struct Generator {
+    random: StdRng,
+    /// The attempt token of the running call of [`BANK_JOB`].
+    token: pb::Token,
+}
+
+impl Generator {
+    /// Encodes a random message.
+    fn message(&mut self, message: &str) -> Vec<u8> {
+        let mut bytes = match message {
+            "sched.v1.RequestKey" => return tasks::caller_request_key().encode_to_vec(),
+            // Later fields of a message replace earlier ones, so a valid task is the base of a
+            // random one.
+            "sched.v1.TaskSpec" => self.spec().encode_to_vec(),
+            _ => Vec::new(),
         };
-        if let Some(number) = number.parse().ok().filter(|_| random.random_bool(chance)) {
-            generate_field((name, number, kind.trim_end_matches("[]")), random, &mut bytes);
+
+        for [name, number, kind] in members_of(message).filter(|[name, ..]| !name.contains('.')) {
+            if let Ok(number) = number.parse()
+                && self.random.random_bool(chance_of_field(message, name))
+            {
+                self.field(message, (name, number, kind.trim_end_matches("[]")), &mut bytes);
+            }
         }
+        bytes
     }
-    bytes
+
+    /// Appends a field of the message `parent` to `bytes`, with a random value.
+    fn field(
+        &mut self,
+        parent: &str,
+        (name, number, kind): (&str, u32, &str),
+        bytes: &mut Vec<u8>,
+    ) {
+        let texts: &[&str] = match name {
+            "namespace" => &["bank", "shop"],
+            "id" => &["failing:3"],
+            "job" => &[BANK_JOB],
+            "name" if parent == "sched.v1.WriteStepRequest" => &["vault", "new-step"],
+            "patch" | "json" | "value_json" => &["{}", r#"{"namespace": "bank"}"#],
+            _ => &["vault"],
+        };
+        let content = match kind {
+            "string" => texts.choose(&mut self.random).map(|text| text.as_bytes().to_vec()),
+            "bytes" if name == "args" => Some(b"{}".to_vec()),
+            "bytes" => Some(vec![7; 32]),
+            message if members_of(message).next().is_some() => Some(self.message(message)),
+            _ => None,
+        };
+        if let Some(content) = content {
+            encode_key(number, WireType::LengthDelimited, bytes);
+            encode_varint(content.len() as u64, bytes);
+            return bytes.extend(content);
+        }
+
+        let value = match name {
+            // Many methods take only a job.
+            "id" | "task" if self.random.random_bool(0.4) => BANK_JOB_ID,
+            "id" | "task" => self.random.random_range(1..BANK_JOB_ID),
+            "number" if self.random.random_bool(0.25) => FINISHED_CALL,
+            "token_index" => self.token.index,
+            "token_position" => self.token.position.into(),
+            "from_unix_ms" | "since_unix_ms" => tasks::now_ms().unsigned_abs() - 3_600_000,
+            _ if name.ends_with("unix_ms") => tasks::now_ms().unsigned_abs(),
+            _ => 1,
+        };
+        encode_key(number, WireType::Varint, bytes);
+        encode_varint(value, bytes);
+    }
+
+    /// Returns a task that follows one of `bank`, or has the same group or secret by name.
+    fn spec(&mut self) -> v1::TaskSpec {
+        let mut spec = tasks::failing_task(0);
+
+        if let Ok(schedule) = v1::Schedule::decode(&self.message("sched.v1.Schedule")[..])
+            && matches!(schedule.form, Some(v1::schedule::Form::After(_)))
+        {
+            spec.schedule = Some(schedule);
+        }
+        if self.random.random_bool(0.5) {
+            spec.policy.push(v1::Param::new("group", "vault:1"));
+        }
+        spec
+    }
 }
 
-fn generate_field(
-    (name, number, kind): (&str, u32, &str),
-    random: &mut StdRng,
-    bytes: &mut Vec<u8>,
-) {
-    let texts: &[&str] = match name {
-        "namespace" => &["bank", "shop"],
-        "id" => &["failing:3"],
-        "job" => &["vault.open"],
-        "patch" | "json" | "value_json" => &["{}", r#"{"namespace": "bank"}"#],
-        _ => &["vault"],
-    };
-    let content = match kind {
-        "string" => texts.choose(random).map(|text| text.as_bytes().to_vec()),
-        "bytes" if name == "args" => Some(b"{}".to_vec()),
-        "bytes" => Some(vec![7; 32]),
-        message if members_of(message).next().is_some() => Some(generate(message, random)),
-        _ => None,
-    };
-    if let Some(content) = content {
-        encode_key(number, WireType::LengthDelimited, bytes);
-        encode_varint(content.len() as u64, bytes);
-        return bytes.extend(content);
+/// Returns the probability that a field is set. Fields that say which object is meant are nearly
+/// always set, and others sometimes.
+fn chance_of_field(message: &str, field: &str) -> f64 {
+    match (message, field) {
+        // An answer names either a run or a task.
+        ("sched.v1.AnswerRequest", "run" | "task") => 0.5,
+        (_, field) if SUBJECT_FIELDS.contains(&field) => 0.95,
+        ("sched.v1.EnqueueRequest" | "sched.v1.NewCall", "calls" | "job" | "args") => 0.95,
+        ("sched.v1.CancelByIdRequest", "external_id") => 0.95,
+        ("sched.v1.UpdateGroupKeyRequest", "group_key") => 0.95,
+        ("sched.v1.ChangeCallsRequest", "change") => 0.95,
+        ("sched.v1.FinishStepsRequest", "steps") => 0.95,
+        ("sched.v1.TaskSpec" | "sched.v1.NewCall" | "sched.v1.WriteStepRequest", _) => 0.05,
+        _ => 0.25,
     }
-    let value = match name {
-        "id" | "task" => random.random_range(1..=BANK_TASKS.len() as u64),
-        "from_unix_ms" | "since_unix_ms" => tasks::now_ms().unsigned_abs() - 3_600_000,
-        _ if name.ends_with("unix_ms") => tasks::now_ms().unsigned_abs(),
-        _ => 1,
-    };
-    encode_key(number, WireType::Varint, bytes);
-    encode_varint(value, bytes);
-}
-
-/// Returns a task that follows one of `bank`, or has the same group or secret by name.
-fn sample_spec(random: &mut StdRng) -> v1::TaskSpec {
-    let mut spec = tasks::failing_task(0);
-    let schedule = v1::Schedule::decode(&generate("sched.v1.Schedule", random)[..]).ok();
-    let follows =
-        |schedule: &v1::Schedule| matches!(schedule.form, Some(v1::schedule::Form::After(_)));
-    spec.schedule = schedule.filter(follows).or(spec.schedule);
-    spec.policy.extend(random.random_bool(0.5).then(|| v1::Param::new("group", "vault:1")));
-    spec
 }
 
 /// All that the attackers were told and must not know.
@@ -189,10 +228,11 @@ async fn send(link: Link, path: String, request: Vec<u8>, leaks: Leaks) -> bool 
 async fn make_all_calls(
     cluster: &Cluster,
     role: Role,
+    token: pb::Token,
     leaks: &Leaks,
     open: &mut JoinSet<bool>,
 ) -> Result<()> {
-    let mut random = StdRng::seed_from_u64(role as u64);
+    let mut generator = Generator { random: StdRng::seed_from_u64(role as u64), token };
     let is_call = |[_, request, _]: &[&str; 3]| request.starts_with(char::is_uppercase);
     let calls: Vec<_> = members_of("sched.v1").filter(is_call).collect();
     ensure!(calls.len() > 70, "{calls:?}");
@@ -205,7 +245,7 @@ async fn make_all_calls(
         // A token for each call, because some calls end their token.
         let link = cluster.nodes[0].dial(&token_in(cluster, role.as_str(), "shop").await?)?;
         let requests = (0..if may_call { REQUESTS_PER_CALL } else { 1 }).map(|_| {
-            let request = generate(&format!("sched.v1.{request}"), &mut random);
+            let request = generator.message(&format!("sched.v1.{request}"));
             send(link.clone(), format!("/sched.v1.{service}/{method}"), request, leaks.clone())
         });
         if may_call && call.length() == ExpectedDuration::Long {
@@ -214,7 +254,7 @@ async fn make_all_calls(
             let accepted = join_all(requests).await;
             ensure!(
                 accepted.contains(&true),
-                "no request for {name} was valid; teach `generate` its fields"
+                "no request for {name} was valid; teach `Generator` its fields"
             );
         }
     }
@@ -226,7 +266,9 @@ async fn make_all_calls(
 fn all_hellos(attempt: pb::Attempt) -> Vec<pb::Hello> {
     let mut hellos = Vec::new();
     for (name, journal) in [("vault", 1), ("vault", 0), ("node1", 0), ("own", 0)] {
-        for queues in [&[][..], &["vault", "idle"], &["@any", "@container"], &["sched.node"]] {
+        for queues in
+            [&[][..], &["vault", "idle", "teller"], &["@any", "@container"], &["sched.node"]]
+        {
             for (has_journal, temporary) in [(true, false), (true, true), (false, false)] {
                 let hello =
                     hello(name, if journal == 0 { rand::random() } else { journal }, 1, &[1]);
@@ -277,9 +319,23 @@ async fn open_all_sessions(cluster: &Cluster, role: Role, attempt: pb::Attempt) 
 /// changes it.
 async fn describe_bank(cluster: &Cluster) -> Result<Vec<String>> {
     let mut seen = Vec::new();
-    for verb in ["export", "list", "secret list", "calendar list", "get 1:1", "runs"] {
-        seen.push(cluster.cli_ok(&words(&format!("{verb} -n bank -o json"))).await?);
+    for verb in [
+        "export",
+        "list",
+        "secret list",
+        "calendar list",
+        "get 1:1",
+        "runs",
+        "runs vault.open",
+        "group-keys vault.open",
+        "get 7:1",
+        "get 7:3",
+    ] {
+        let text = cluster.cli_ok(&words(&format!("{verb} -n bank -o json"))).await?;
+        let is_stable = |line: &&str| !FIGURES_OF_TIME.iter().any(|name| line.contains(name));
+        seen.push(text.lines().filter(is_stable).collect());
     }
+
     let problems = cluster.json(&["status"]).await?["problems"].to_string();
     seen.push(problems.contains("failing:3").to_string());
     Ok(seen)
@@ -308,6 +364,89 @@ async fn create_bank(cluster: &Cluster) -> Result<()> {
     cluster.wait_for_state("3:1", "FAILED", EVENT_TIMEOUT).await.map(drop)
 }
 
+/// Publishes [`BANK_JOB`], and returns the first message of a worker for it.
+async fn publish_bank_job(cluster: &Cluster) -> Result<pb::Hello> {
+    let action = v1::WorkerAction { queue: "teller".to_owned(), ..v1::WorkerAction::default() };
+    let manual = v1::schedule::Form::Manual(v1::ManualSchedule {});
+    let mut job = tasks::task(manual, v1::action::Kind::Worker(action));
+    job.name = Some(BANK_JOB.to_owned());
+    job.namespace = "bank".to_owned();
+
+    let request = v1::ApplyAppRequest {
+        namespace: "bank".to_owned(),
+        app: "vault".to_owned(),
+        version: "vault".to_owned(),
+        tasks: vec![job],
+    };
+    cluster.nodes[0].api().apply_app(request.clone()).await?;
+
+    let labels = [
+        (APP_LABEL, request.app),
+        (NAMESPACE_LABEL, request.namespace),
+        (VERSION_LABEL, request.version),
+    ];
+    Ok(pb::Hello {
+        queues: vec!["teller".to_owned()],
+        labels: labels.map(|(label, value)| (label.to_owned(), value)).into(),
+        journal_position: None,
+        ..hello("teller", 2, 0, &[])
+    })
+}
+
+/// Enqueues a call of [`BANK_JOB`] that has `name` as its key, group key and external id.
+async fn enqueue_bank_call(cluster: &Cluster, name: &str, priority: i32) -> Result<()> {
+    let call = v1::NewCall {
+        job: BANK_JOB.to_owned(),
+        args: format!(r#"{{"vault": "{CANARY}"}}"#).into(),
+        key: Some(name.to_owned()),
+        group_key: Some(name.to_owned()),
+        external_id: Some(name.to_owned()),
+        priority: Some(priority),
+        ..v1::NewCall::default()
+    };
+    let request = v1::EnqueueRequest {
+        request: Some(tasks::caller_request_key()),
+        namespace: "bank".to_owned(),
+        calls: vec![call],
+    };
+
+    cluster.nodes[0].api().enqueue(request).await?;
+    Ok(())
+}
+
+/// Gives [`BANK_JOB`] a running call with an open wait, a finished call and two pending ones.
+/// Returns the worker of the running call, and its attempt token.
+async fn start_bank_job(cluster: &Cluster, bank: &Token) -> Result<(FakeWorker, pb::Token)> {
+    let node = &cluster.nodes[0];
+    let hello = publish_bank_job(cluster).await?;
+    enqueue_bank_call(cluster, "vault", 0).await?;
+    enqueue_bank_call(cluster, "finished", 1).await?;
+
+    // The worker has one slot, and gets the call with the higher priority first.
+    let mut worker = FakeWorker::open_session(node, bank, hello).await?;
+    let finished = worker.wait_for_attempt().await?;
+    worker.complete(finished).await?;
+
+    let attempt = worker.wait_for_attempt().await?;
+    let token = attempt.token.context("an attempt without a token")?;
+
+    let wait = v1::WriteStepRequest {
+        run: attempt.run,
+        token_index: token.index,
+        token_position: token.position,
+        name: "vault".to_owned(),
+        action: Some(v1::write_step_request::Action::TimeoutMs(3_600_000)),
+        prompt: CANARY.to_owned(),
+        ..v1::WriteStepRequest::default()
+    };
+    SchedulerClient::new(node.dial(bank)?).write_step(wait).await?;
+
+    for name in ["vault", CANARY] {
+        enqueue_bank_call(cluster, name, 0).await?;
+    }
+    Ok((worker, token))
+}
+
 #[test]
 fn no_call_or_session_of_one_namespace_touches_another() {
     scenario(Plan::nodes(1), Duration::from_secs(500), async |cluster| {
@@ -322,13 +461,14 @@ fn no_call_or_session_of_one_namespace_touches_another() {
         };
         let mut worker = FakeWorker::open_session(&cluster.nodes[0], &bank, hello.clone()).await?;
         let attempt = worker.wait_for_attempt().await?;
+        let (_teller, call_token) = start_bank_job(cluster, &bank).await?;
         let before = describe_bank(cluster).await?;
 
         let leaks = Leaks::default();
         let mut open = JoinSet::new();
         // The tokens of admins and nodes cannot be limited.
         for role in Role::ALL.into_iter().filter(|role| !matches!(role, Role::Admin | Role::Node)) {
-            make_all_calls(cluster, role, &leaks, &mut open).await?;
+            make_all_calls(cluster, role, call_token, &leaks, &mut open).await?;
             let opened = open_all_sessions(cluster, role, attempt).await?;
             ensure!((opened > 0) == role.is_for_workers(), "{role} has opened {opened} sessions");
             for (before, after) in before.iter().zip(describe_bank(cluster).await?) {
