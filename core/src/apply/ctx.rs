@@ -420,6 +420,19 @@ impl<'a> ApplyContext<'a> {
         self.get(&Key::Run(id))
     }
 
+    /// Returns the names of the callers that count as starters of a run. For a subtask, these
+    /// include the starters of its root.
+    pub(crate) fn starters(&self, run: &Run) -> Result<Vec<String>, StorageFault> {
+        let mut names: Vec<String> = run.creator.starters().cloned().collect();
+
+        if run.root() != run.id
+            && let Some(root) = self.find_run(run.root())?
+        {
+            names.extend(root.creator.starters().cloned());
+        }
+        Ok(names)
+    }
+
     /// Returns a run that must exist, because an index, a task or another run refers to it. A
     /// missing run is a storage fault.
     pub(crate) fn listed_run(&self, id: RunId) -> Result<Run, StorageFault> {

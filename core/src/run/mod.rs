@@ -519,7 +519,8 @@ pub struct Creator {
     /// Trace context of the request that created the run.
     pub trace: Option<TraceContext>,
     /// Names of the other callers that count as starters, oldest first. These are the starters of
-    /// the upstream runs, and the callers that retried the run after it was cancelled.
+    /// the upstream runs, and the callers that retried the run after it was cancelled. A call of
+    /// the failure job has the starters of the run that failed.
     pub other_starters: Vec<String>,
 }
 

@@ -167,16 +167,12 @@ pub(super) fn call_failure_job(
     ctx.update_status(task, &old, &status)
 }
 
-/// Returns the creator of a failed run, with all callers that count as its starters. For a subtask,
-/// these include the starters of its root.
+/// Returns the creator of a failed run, with all callers that count as its starters.
 fn creator_of_failure_call(ctx: &ApplyContext<'_>, failed: &Run) -> Result<Creator, StorageFault> {
     let mut creator = failed.creator.clone();
-
-    if failed.root() != failed.id
-        && let Some(root) = ctx.find_run(failed.root())?
-    {
-        for name in root.creator.starters() {
-            add_starter(&mut creator.other_starters, name);
+    for name in ctx.starters(failed)? {
+        if name != creator.name {
+            add_starter(&mut creator.other_starters, &name);
         }
     }
     Ok(creator)

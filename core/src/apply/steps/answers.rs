@@ -84,14 +84,9 @@ pub(super) fn require_approver(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<
         return Err(denied_error(message).into());
     }
 
-    if policy.no_self_approval {
-        // The starter of a run also counts as the starter of its subtasks.
-        let root = ctx.find_run(run.root())?;
-        let mut starters = root.iter().chain([run]).flat_map(|run| run.creator.starters());
-        if starters.any(|starter| starter == caller) {
-            let message = format!("{caller} has started run {}; someone else must decide", run.id);
-            return Err(denied_error(message).into());
-        }
+    if policy.no_self_approval && ctx.starters(run)?.contains(caller) {
+        let message = format!("{caller} has started run {}; someone else must decide", run.id);
+        return Err(denied_error(message).into());
     }
     Ok(())
 }
