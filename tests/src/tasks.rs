@@ -6,6 +6,7 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use rand::{Rng as _, RngExt};
 use sched_client::Submission;
 use sched_core::Timestamp;
+use sched_core::jobs::{APP_LABEL, NAMESPACE_LABEL, VERSION_LABEL};
 use sched_proto::convert::from_wire;
 use sched_proto::v1;
 use sched_proto::v1::action::Kind;
@@ -112,4 +113,28 @@ pub fn sample(duration_ms: u64, payload: usize) -> Kind {
 pub fn submission(task: v1::TaskSpec) -> anyhow::Result<Submission> {
     let spec = from_wire::task_spec(task, Timestamp::from_millis(now_ms()));
     Ok(Submission::new(spec.map_err(|reject| anyhow::anyhow!("{reject:?}"))?))
+}
+
+/// Builds the request that publishes an application with one job, whose name is `APP.JOB`.
+pub fn app_with_job(namespace: &str, app: &str, job: &str, queue: &str) -> v1::ApplyAppRequest {
+    let action = v1::WorkerAction { queue: queue.to_owned(), ..v1::WorkerAction::default() };
+    let manual = v1::schedule::Form::Manual(v1::ManualSchedule {});
+
+    let mut spec = task(manual, v1::action::Kind::Worker(action));
+    spec.name = Some(format!("{app}.{job}"));
+    namespace.clone_into(&mut spec.namespace);
+
+    v1::ApplyAppRequest {
+        namespace: namespace.to_owned(),
+        app: app.to_owned(),
+        version: app.to_owned(),
+        tasks: vec![spec],
+    }
+}
+
+/// Returns the labels that a worker needs to get the calls of a published application.
+pub fn worker_labels(app: &v1::ApplyAppRequest) -> impl Iterator<Item = (String, String)> {
+    [(APP_LABEL, &app.app), (NAMESPACE_LABEL, &app.namespace), (VERSION_LABEL, &app.version)]
+        .into_iter()
+        .map(|(label, value)| (label.to_owned(), value.clone()))
 }

@@ -304,34 +304,18 @@ impl Writers {
 
     /// Returns the `Hello` of a worker for the job.
     async fn publish_job(&self, number: usize) -> pb::Hello {
-        let action = v1::WorkerAction { queue: "work".to_owned(), ..Default::default() };
-        let manual = v1::schedule::Form::Manual(v1::ManualSchedule {});
-        let mut job = tasks::task(manual, v1::action::Kind::Worker(action));
-        job.name = Some("shop.work".to_owned());
-        job.namespace = NAMESPACE.to_owned();
-
-        let request = v1::ApplyAppRequest {
-            namespace: NAMESPACE.to_owned(),
-            app: "shop".to_owned(),
-            version: "v1".to_owned(),
-            tasks: vec![job],
-        };
+        let request = tasks::app_with_job(NAMESPACE, "shop", "work", "work");
         while SchedulerClient::new(self.app.clone()).apply_app(request.clone()).await.is_err() {
             sleep(IDLE_PAUSE).await;
         }
 
-        let labels = [
-            (sched_core::jobs::APP_LABEL, request.app),
-            (sched_core::jobs::NAMESPACE_LABEL, request.namespace),
-            (sched_core::jobs::VERSION_LABEL, request.version),
-        ];
         pb::Hello {
             protocol_version: PROTOCOL_VERSION,
             worker: format!("flood-{number}"),
             journal_low: number as u64 + 1,
             slots: 2,
             queues: vec!["work".to_owned()],
-            labels: labels.map(|(label, value)| (label.to_owned(), value)).into(),
+            labels: tasks::worker_labels(&request).collect(),
             ..Default::default()
         }
     }

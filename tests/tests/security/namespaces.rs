@@ -19,7 +19,6 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use sched_core::access::Role;
 use sched_core::api_method::{ApiMethod, ExpectedDuration};
-use sched_core::jobs::{APP_LABEL, NAMESPACE_LABEL, VERSION_LABEL};
 use sched_proto::rpc::BytesCodec;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
@@ -328,8 +327,8 @@ async fn describe_bank(cluster: &Cluster) -> Result<Vec<String>> {
         "runs",
         "runs vault.open",
         "group-keys vault.open",
-        "get 7:1",
-        "get 7:3",
+        "get vault.open:1",
+        "get vault.open:3",
     ] {
         let text = cluster.cli_ok(&words(&format!("{verb} -n bank -o json"))).await?;
         let is_stable = |line: &&str| !FIGURES_OF_TIME.iter().any(|name| line.contains(name));
@@ -366,28 +365,12 @@ async fn create_bank(cluster: &Cluster) -> Result<()> {
 
 /// Publishes [`BANK_JOB`], and returns the first message of a worker for it.
 async fn publish_bank_job(cluster: &Cluster) -> Result<pb::Hello> {
-    let action = v1::WorkerAction { queue: "teller".to_owned(), ..v1::WorkerAction::default() };
-    let manual = v1::schedule::Form::Manual(v1::ManualSchedule {});
-    let mut job = tasks::task(manual, v1::action::Kind::Worker(action));
-    job.name = Some(BANK_JOB.to_owned());
-    job.namespace = "bank".to_owned();
-
-    let request = v1::ApplyAppRequest {
-        namespace: "bank".to_owned(),
-        app: "vault".to_owned(),
-        version: "vault".to_owned(),
-        tasks: vec![job],
-    };
+    let request = tasks::app_with_job("bank", "vault", "open", "teller");
     cluster.nodes[0].api().apply_app(request.clone()).await?;
 
-    let labels = [
-        (APP_LABEL, request.app),
-        (NAMESPACE_LABEL, request.namespace),
-        (VERSION_LABEL, request.version),
-    ];
     Ok(pb::Hello {
         queues: vec!["teller".to_owned()],
-        labels: labels.map(|(label, value)| (label.to_owned(), value)).into(),
+        labels: tasks::worker_labels(&request).collect(),
         journal_position: None,
         ..hello("teller", 2, 0, &[])
     })
