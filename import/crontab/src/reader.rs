@@ -12,6 +12,9 @@ const LINES_MAX: usize = 10_003;
 /// Environment variables by name.
 pub type Variables = BTreeMap<Vec<u8>, Vec<u8>>;
 
+/// The name and the value of a variable.
+type Assignment = (Vec<u8>, Vec<u8>);
+
 /// Says as whom the jobs of a crontab run. It follows from the file's place, and never from its
 /// content, because a user could otherwise write a crontab that runs as root.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,16 +40,30 @@ pub struct Job {
     pub command: Vec<u8>,
     /// The command's standard input.
     pub input: Vec<u8>,
-    /// The variables that are set above the line.
-    pub variables: Rc<Variables>,
-    /// The comment in the line above, without its `#`. It is empty if there is none.
+    /// The assignments of the whole crontab, which all its jobs share.
+    assignments: Rc<[Assignment]>,
+    /// Number of the assignments that stand above the line.
+    assignment_count: usize,
+    /// The beginning of the comment in the line above, without its `#`. It may be empty.
     pub comment: String,
 }
 
 impl Job {
+    /// Returns the variables that are set above the line.
+    pub fn variables(&self) -> Variables {
+        self.assignments[..self.assignment_count].iter().cloned().collect()
+    }
+
+    /// Returns the value of a variable that is set above the line.
+    pub fn variable(&self, wanted: &str) -> Option<&[u8]> {
+        let assignments = &self.assignments[..self.assignment_count];
+        let (_, value) = assignments.iter().rfind(|(name, _)| name == wanted.as_bytes())?;
+        Some(value)
+    }
+
     /// Returns the path of the shell that runs the command.
     pub fn shell(&self) -> String {
-        let shell = self.variables.get(&b"SHELL"[..]);
+        let shell = self.variable("SHELL");
         shell.map_or("/bin/sh".into(), |path| String::from_utf8_lossy(path)).into_owned()
     }
 }
@@ -57,7 +74,7 @@ impl Job {
 /// Fails at the first invalid line. Cron then runs none of the file's jobs.
 pub fn read_crontab(text: &[u8], kind: CrontabKind<'_>) -> Result<Vec<Job>, CrontabError> {
     let mut jobs = Vec::new();
-    let mut variables = Rc::new(Variables::new());
+    let mut assignments = Vec::new();
     let mut comment: &[u8] = b"";
 
     for (index, raw_line) in text.split_inclusive(|byte| *byte == b'\n').enumerate() {
@@ -71,7 +88,8 @@ pub fn read_crontab(text: &[u8], kind: CrontabKind<'_>) -> Result<Vec<Job>, Cron
 
         let line = skip_blanks(complete_line.unwrap_or(raw_line));
         if line.is_empty() || line.starts_with(b"#") {
-            comment = line.get(1..).unwrap_or_default();
+            let text = line.get(1..).unwrap_or_default();
+            comment = &text[..text.len().min(TEXT_BYTES_MAX)];
             continue;
         }
         if complete_line.is_none() {
@@ -81,13 +99,23 @@ pub fn read_crontab(text: &[u8], kind: CrontabKind<'_>) -> Result<Vec<Job>, Cron
         // A zero byte ends a line, because cron reads it into a string of C.
         for part in line.split(|byte| *byte == 0).map(skip_blanks) {
             if let Some((name, value)) = parse_variable(part) {
-                Rc::make_mut(&mut variables).insert(name.to_vec(), value.to_vec());
+                assignments.push((name.to_vec(), value.to_vec()));
             } else if !part.is_empty() {
-                let place = Place { number, kind, variables: &variables, comment };
+                let place = Place { number, kind, assignment_count: assignments.len(), comment };
                 jobs.push(parse_job(part, &place).map_err(fail)?);
+            }
+
+            // Cron counts only line breaks. But one user must not exhaust the stand-in of all.
+            if jobs.len() + assignments.len() > LINES_MAX {
+                return Err(fail(SyntaxError::TooManyLines));
             }
         }
         comment = b"";
+    }
+
+    let assignments: Rc<[Assignment]> = assignments.into();
+    for job in &mut jobs {
+        job.assignments = Rc::clone(&assignments);
     }
     Ok(jobs)
 }
@@ -96,7 +124,7 @@ pub fn read_crontab(text: &[u8], kind: CrontabKind<'_>) -> Result<Vec<Job>, Cron
 struct Place<'a> {
     number: usize,
     kind: CrontabKind<'a>,
-    variables: &'a Rc<Variables>,
+    assignment_count: usize,
     comment: &'a [u8],
 }
 
@@ -128,7 +156,8 @@ fn parse_job(line: &[u8], place: &Place<'_>) -> Result<Job, SyntaxError> {
         user,
         command,
         input,
-        variables: Rc::clone(place.variables),
+        assignments: Rc::default(),
+        assignment_count: place.assignment_count,
         comment: String::from_utf8_lossy(place.comment.trim_ascii()).into_owned(),
     })
 }
@@ -260,10 +289,17 @@ mod tests {
 
         assert_eq!((first.number, &*first.schedule_text, &*first.user), (3, "5 4 * * *", "ann"));
         assert_eq!((&*first.command, &*first.comment), (&b"caf\xe9"[..], "Ansible: report"));
-        assert_eq!(first.variables[&b"A"[..]], b"1");
+        assert_eq!(first.variables()[&b"A"[..]], b"1");
 
         assert_eq!((second.schedule, &*second.comment), (Schedule::Reboot, ""));
-        assert_eq!((&*second.input, &*second.variables[&b"A"[..]]), (&b"c\n"[..], &b"2"[..]));
+        assert_eq!((&*second.input, second.variable("A")), (&b"c\n"[..], Some(&b"2"[..])));
+    }
+
+    #[test]
+    fn job_keeps_only_the_beginning_of_a_long_comment() {
+        let text = format!("#{}\n@daily a\n", "x".repeat(2 * TEXT_BYTES_MAX));
+        let jobs = read_crontab(text.as_bytes(), CrontabKind::User("ann")).unwrap();
+        assert_eq!(jobs[0].comment.len(), TEXT_BYTES_MAX);
     }
 
     #[test]
@@ -271,6 +307,7 @@ mod tests {
         let user = CrontabKind::User("ann");
         let long_command = format!("@daily {}\n", "x".repeat(TEXT_BYTES_MAX + 1));
         let many_lines = "\n".repeat(LINES_MAX + 1);
+        let many_parts = "@daily a\0".repeat(LINES_MAX + 1) + "\n";
 
         for (text, kind, line, error) in [
             ("@daily a\n@daily b", user, 2, SyntaxError::NoLineBreak),
@@ -280,6 +317,7 @@ mod tests {
             ("@daily backup\n", CrontabKind::System, 1, SyntaxError::NoCommand),
             (&long_command, user, 1, SyntaxError::CommandTooLong),
             (&many_lines, user, LINES_MAX + 1, SyntaxError::TooManyLines),
+            (&many_parts, user, 1, SyntaxError::TooManyLines),
         ] {
             assert_eq!(read_crontab(text.as_bytes(), kind), Err(CrontabError { line, error }));
         }

@@ -133,6 +133,8 @@ fn task_of_a_line_is_ok_only_if_its_job_is_known_to_work() {
         ("killed", "kill -9 $$", "FAILING", "signal 9", ""),
         ("piped", "/nowhere 2>&1 | cat >/dev/null", "UNVERIFIED", "hides the exit code", ""),
         ("guarded", "test -x /nowhere && /nowhere", "UNVERIFIED", "test says no", ""),
+        ("replaced", "test -x /bin/sh || /nowhere", "UNVERIFIED", "had nothing to do", ""),
+        ("unguarded", "test -x /nowhere || true", "OK", "", ""),
     ];
 
     scenario(plan(), SCENARIO_TIMEOUT, async |cluster| {

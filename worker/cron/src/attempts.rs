@@ -2,7 +2,7 @@
 //!
 //! A file appears before its job starts, and is locked until all about the job is written. The
 //! worker deletes it once the cluster has recorded the end. If no worker does, the stand-in
-//! deletes the oldest files.
+//! keeps the folder within its limits.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -39,6 +39,9 @@ pub const SKIPPED_PAUSED: u64 = 8;
 
 /// A flag in [`AttemptFile::findings`]: the lock was taken, and no earlier start of the line ran.
 pub const LOCK_WAS_FOREIGN: u64 = 16;
+
+/// A flag in [`AttemptFile::findings`]: a test of a file in the line has kept it from its work.
+pub const WORK_WAS_SKIPPED: u64 = 32;
 
 /// Why a line has started.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -222,8 +225,11 @@ fn is_file_of_running_job(paths: &Paths, name: &AttemptName) -> bool {
     file.process_id().is_some() && file.process_end().is_none() && file.is_supervised()
 }
 
-/// Deletes the oldest files of ended jobs, until the folder is within its limits. Returns how many
-/// were deleted.
+/// Deletes files of ended jobs, until the folder is within its limits. Returns how many were
+/// deleted.
+///
+/// The oldest files give way to the limit of their number. The largest files give way to the limit
+/// of their size, so that one job's output does not erase the history of the others.
 pub(crate) fn prune(paths: &Paths) -> io::Result<usize> {
     prune_to(paths, FILES_MAX, BYTES_MAX)
 }
@@ -231,14 +237,27 @@ pub(crate) fn prune(paths: &Paths) -> io::Result<usize> {
 fn prune_to(paths: &Paths, files_max: usize, bytes_max: u64) -> io::Result<usize> {
     const BLOCK_BYTES: u64 = 512;
 
-    let mut bytes = 0;
-    let mut deleted = 0;
-    for (index, name) in list(paths)?.iter().rev().enumerate() {
-        let Ok(metadata) = name.path(paths).metadata() else { continue };
-        bytes += metadata.blocks() * BLOCK_BYTES;
+    let mut files = Vec::new();
+    for name in list(paths)?.into_iter().rev() {
+        if let Ok(metadata) = name.path(paths).metadata() {
+            files.push((metadata.blocks() * BLOCK_BYTES, name));
+        }
+    }
+    let mut surplus = files.split_off(files.len().min(files_max));
 
-        let is_beyond_limits = index >= files_max || bytes > bytes_max;
-        if is_beyond_limits && !is_file_of_running_job(paths, name) {
+    // The sort is stable, so among files of one size the newest stay.
+    files.sort_by_key(|(bytes, _)| *bytes);
+    let mut total_bytes = 0;
+    for (bytes, name) in files {
+        total_bytes += bytes;
+        if total_bytes > bytes_max {
+            surplus.push((bytes, name));
+        }
+    }
+
+    let mut deleted = 0;
+    for (_, name) in surplus {
+        if !is_file_of_running_job(paths, &name) {
             fs::remove_file(name.path(paths))?;
             deleted += 1;
         }
@@ -270,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_files_give_way() {
+    fn oldest_files_give_way_to_a_count_and_largest_files_to_a_size() {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::below(root.path());
         for at_ms in [9, 10, 100, 1000] {
@@ -281,7 +300,7 @@ mod tests {
         assert_eq!(list(&paths).unwrap(), [due(10), due(100), due(1000)]);
 
         due(100).open(&paths).unwrap().append_output(&[b'x'; 200_000]);
-        assert_eq!(prune_to(&paths, 3, 100_000).unwrap(), 2);
-        assert_eq!(list(&paths).unwrap(), [due(1000)]);
+        assert_eq!(prune_to(&paths, 3, 100_000).unwrap(), 1);
+        assert_eq!(list(&paths).unwrap(), [due(10), due(1000)]);
     }
 }

@@ -96,12 +96,16 @@ pub(crate) fn assign_ids(
 
     let old_ids: BTreeSet<LineId> = previous.iter().chain(vanished).map(|line| line.id).collect();
     let Pairing { lines, unpaired, mut ids } = pairing;
+
+    // Equal lines have the same first id. Each continues the search where the one before has ended.
+    let mut latest_ids = BTreeMap::new();
     for index in unpaired {
-        let mut id = first_id(&lines[index]);
-        while old_ids.contains(&id) || !ids.insert(id) {
+        let first = first_id(&lines[index]);
+        let id = latest_ids.entry(first).or_insert(first);
+        while old_ids.contains(id) || !ids.insert(*id) {
             id.0 = id.0.wrapping_add(1);
         }
-        lines[index].id = id;
+        lines[index].id = *id;
     }
     ids
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
 
-use sched_crontab::Job;
+use sched_crontab::{CrontabKind, Job, read_crontab};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of characters of a comment that are kept.
@@ -52,8 +52,11 @@ pub struct Line {
 
 impl Line {
     pub(crate) fn without_id(file: &str, job: &Job) -> Self {
-        // A comment may be a line that was switched off, with a password in a variable or an input.
-        let is_private = job.comment.contains(['=', '%']);
+        // A comment may be a line that was switched off, and has a password.
+        let uncommented = job.comment.trim_start_matches(['#', ' ', '\t']).to_owned() + "\n";
+        let jobs = read_crontab(uncommented.as_bytes(), CrontabKind::User(&job.user));
+        let is_job = jobs.is_ok_and(|jobs| !jobs.is_empty());
+        let is_private = is_job || job.comment.contains(['=', '%']);
         let comment = if is_private { "" } else { &job.comment };
 
         Self {
@@ -85,6 +88,25 @@ impl fmt::Display for Fault {
         match self.line {
             Some(line) => write!(f, "{}, line {line}: {}", self.file, self.reason),
             None => write!(f, "{}: {}", self.file, self.reason),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_that_was_switched_off_is_no_comment() {
+        for (comment, expected) in [
+            ("3 copies of the shop", "3 copies of the shop"),
+            ("0 3 * * * root mysqldump -psesame", ""),
+            ("# @daily root mysqldump -psesame", ""),
+            ("PASSWORD=sesame", ""),
+        ] {
+            let text = format!("#{comment}\n@daily root backup\n");
+            let jobs = read_crontab(text.as_bytes(), CrontabKind::System).unwrap();
+            assert_eq!(Line::without_id("/etc/crontab", &jobs[0]).comment, expected);
         }
     }
 }

@@ -120,6 +120,19 @@ fn job_gets_its_input_and_its_bytes_and_leaves_its_end() {
 }
 
 #[test]
+fn older_file_that_takes_the_place_of_a_log_is_no_output() {
+    let machine = Machine::new();
+    machine.write("/private", 0o600, "not for viewers");
+
+    // The clock of file times is coarse, so let the file become clearly older than the job.
+    let born = machine.paths.resolve("/private").metadata().unwrap().created().unwrap();
+    eventually("the file is old", || (born.elapsed().ok()?.as_millis() > 50).then_some(()));
+
+    let file = machine.run("echo logged >>a.log; ln -sf private a.log");
+    assert_eq!(output(&file), b"");
+}
+
+#[test]
 fn restarted_stand_in_completes_the_minute_and_repeats_no_start() {
     let machine = Machine::new();
     machine.write_crontab("* * * * * true\n* * * * * false\n");

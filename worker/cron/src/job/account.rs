@@ -42,6 +42,10 @@ impl Account {
         &self.user.name
     }
 
+    pub(super) fn uid(&self) -> u32 {
+        self.user.uid.as_raw()
+    }
+
     /// Returns the ids to which a new process must switch, if it must.
     pub(super) fn credentials(&self) -> Option<Credentials> {
         self.must_switch.then(|| Credentials {

@@ -1,4 +1,4 @@
-//! The files that a job's command names: its logs, and its lock.
+//! The files that a job's command names: its logs, its lock, and the files that it tests.
 //!
 //! Most lines send their output to a log file, so that is where the cause of a failure stands. The
 //! user chooses these paths, so every access has only the user's rights.
@@ -8,14 +8,15 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use jiff::{Timestamp, ZonedDateTime};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Access, AtFlags, CWD, accessat};
 use sched_crontab::Variables;
-use sched_crontab::shell::{self, PathInCommand};
+use sched_crontab::shell::{self, Guard, PathInCommand};
 
 use super::account::Account;
+use super::links::open_regular_file;
 use crate::Paths;
 use crate::clock::{Zone, now_ms};
 
@@ -31,10 +32,15 @@ const LOCK_LIST_READS: usize = 3;
 /// Longest time in which a job starts, and its `flock -n` gives up.
 const GIVING_UP_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// The times of files come from a coarse clock, and may be this much too early.
+const FILE_TIME_ERROR_MAX: Duration = Duration::from_millis(10);
+
 /// What is known about a job's files before it starts.
 pub(super) struct JobFiles {
     logs: Vec<Log>,
     lock: Option<Lock>,
+    /// Whether a test in the line keeps it from its work.
+    pub(super) is_work_skipped: bool,
 }
 
 struct Log {
@@ -42,6 +48,8 @@ struct Log {
     appends: bool,
     /// The file before the start, if there was one.
     before: Option<Metadata>,
+    /// A file that the job has created was born after this time.
+    born_after: SystemTime,
 }
 
 struct Lock {
@@ -53,11 +61,12 @@ struct Lock {
 
 impl JobFiles {
     pub(super) fn before_start(command: &str, variables: &Variables, account: &Account) -> Self {
+        let born_after = SystemTime::now() - FILE_TIME_ERROR_MAX;
         let mut logs = Vec::new();
         for log in shell::find_log_files(command).into_iter().take(LOGS_MAX) {
             if let Some(path) = resolve(&log.file, variables) {
                 let before = account.with_own_rights(|| path.metadata().ok()).flatten();
-                logs.push(Log { path, appends: log.appends, before });
+                logs.push(Log { path, appends: log.appends, before, born_after });
             }
         }
 
@@ -66,13 +75,18 @@ impl JobFiles {
             let taken_at = is_locked(&path, account).then(Instant::now);
             Some(Lock { path, conflict_code: lock.conflict_code, taken_at })
         });
-        Self { logs, lock }
+
+        let skips_work =
+            |guard: &Guard| account.with_own_rights(|| test_file(guard)) == Some(guard.skips_if);
+        let is_work_skipped = shell::find_guards(command).iter().any(skips_work);
+        Self { logs, lock, is_work_skipped }
     }
 
     /// Returns what each log file has gained since the start. If jobs share a log file and overlap,
     /// that includes lines of the others.
     pub(super) fn read_logs(&self, account: &Account) -> Vec<Vec<u8>> {
-        let read_log = |log: &Log| account.with_own_rights(|| log.read_new_part()).flatten();
+        let read_log =
+            |log: &Log| account.with_own_rights(|| log.read_new_part(account.uid())).flatten();
         self.logs.iter().filter_map(read_log).collect()
     }
 
@@ -92,18 +106,24 @@ impl JobFiles {
 }
 
 impl Log {
-    fn read_new_part(&self) -> Option<Vec<u8>> {
-        // Opening a device or a named pipe can have effects of its own.
-        if !self.path.is_file() {
+    fn read_new_part(&self, user: u32) -> Option<Vec<u8>> {
+        let file = open_regular_file(&self.path, user)?;
+        let after = file.metadata().ok()?;
+
+        let is_same_file =
+            |before: &&Metadata| (before.dev(), before.ino()) == (after.dev(), after.ino());
+        let before = self.before.as_ref().filter(is_same_file);
+
+        // The owner of the folder may have put an older file in the log's place. Some file systems
+        // store no time of birth.
+        let is_old = after.created().is_ok_and(|born| born < self.born_after);
+        if before.is_none() && (is_old || after.nlink() != 1) {
             return None;
         }
-        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
-        let file = File::from(rustix::fs::open(&self.path, flags, Mode::empty()).ok()?);
-        let after = file.metadata().ok().filter(Metadata::is_file)?;
 
-        let first_new_byte = match &self.before {
-            // The log was rotated.
-            Some(before) if before.ino() != after.ino() || before.len() > after.len() => 0,
+        let first_new_byte = match before {
+            // The log was truncated.
+            Some(before) if before.len() > after.len() => 0,
             Some(before) if self.appends => before.len(),
             // The job has not got as far as replacing the content.
             Some(before) if before.modified().ok() == after.modified().ok() => return None,
@@ -114,6 +134,17 @@ impl Log {
         let mut bytes = vec![0; (after.len() - offset) as usize];
         file.read_exact_at(&mut bytes, offset).ok()?;
         Some(bytes)
+    }
+}
+
+/// Returns what `test` would answer.
+fn test_file(guard: &Guard) -> bool {
+    let Ok(file) = Path::new(&guard.path).metadata() else { return false };
+    match guard.operator.as_str() {
+        "-d" => file.is_dir(),
+        "-f" => file.is_file(),
+        "-x" => accessat(CWD, &guard.path, Access::EXEC_OK, AtFlags::EACCESS).is_ok(),
+        _ => true,
     }
 }
 

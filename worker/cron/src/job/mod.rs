@@ -6,6 +6,7 @@
 
 mod account;
 mod files;
+mod links;
 mod mail;
 
 use std::ffi::OsString;
@@ -57,7 +58,7 @@ impl<'a> Start<'a> {
             since_boot: time_since_boot(),
             command: String::from_utf8_lossy(&job.command).into_owned(),
             shell: job.shell(),
-            wants_mail: job.variables.get(&b"MAILTO"[..]).is_none_or(|to| !to.is_empty()),
+            wants_mail: job.variable("MAILTO").is_none_or(|to| !to.is_empty()),
             service_result: None,
         };
         Self { paths, options, job, overrides, record }
@@ -94,7 +95,7 @@ impl<'a> Start<'a> {
             Ok(account) => account,
             Err(error) => return self.report_start_failure(&file, &error),
         };
-        let variables = account.complete_variables(&self.job.variables);
+        let variables = account.complete_variables(&self.job.variables());
         let job_files = JobFiles::before_start(&self.record.command, &variables, &account);
 
         let (pid, leftovers) = match self.supervise(&account, &variables, &file) {
@@ -108,6 +109,9 @@ impl<'a> Start<'a> {
         };
         let printed_bytes = file.output_bytes();
         let mut findings = if printed_bytes > 0 { attempts::PRINTED } else { 0 };
+        if job_files.is_work_skipped {
+            findings |= attempts::WORK_WAS_SKIPPED;
+        }
         if job_files.has_met_taken_lock(status, &account) {
             findings |= attempts::LOCK_WAS_TAKEN;
             if !attempts::is_running(self.paths, line) {

@@ -14,6 +14,9 @@
 //! Only the second and third of these have an exit code, by which the cluster sees that a failing
 //! line is back to its usual end.
 //!
+//! The code 0 is a success, unless the line hides the code of its work, or a test of a file has
+//! skipped that work.
+//!
 //! A lock that another program has held for an hour is a failure, because the line does no work.
 //!
 //! A question about files, or one after the work, counts only if it was answered with "no" before
@@ -28,6 +31,7 @@ use rustix::process::Signal;
 use sched_core::run::Verdict;
 use sched_cron::attempts::{
     LOCK_WAS_FOREIGN, LOCK_WAS_TAKEN, PRINTED, SKIPPED_OVERLAP, SKIPPED_PAUSED, StartRecord,
+    WORK_WAS_SKIPPED,
 };
 use sched_crontab::shell;
 use sched_supervisor::ACCOUNT_REFUSED_ERRNO;
@@ -121,6 +125,10 @@ fn judge_status(
     }
 
     let code = shell_exit_code(status);
+    if code == 0 && ending.findings & WORK_WAS_SKIPPED != 0 {
+        return terminated("had nothing to do: its test of a file has skipped the work")
+            .with_code(code);
+    }
     if code == 0 {
         habit.has_ended_with_zero = true;
         return Outcome::new(judge_code_zero(record, ending)).with_code(code);

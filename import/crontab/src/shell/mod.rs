@@ -7,8 +7,12 @@
 //! In `cd /srv && test -x report && ./report`, the first step is a *preparation*, the second a
 //! *test*, and only the third is the job's *work*.
 
+mod outcome;
+
 use std::iter::Peekable;
 use std::str::Chars;
+
+pub use outcome::{Guard, find_guards, hides_exit_code};
 
 /// Maximum number of words from a command that go into the task's name. Three is enough for
 /// `php artisan queue:restart`.
@@ -69,16 +73,39 @@ struct Output {
     appends: bool,
 }
 
+/// Where the standard output or error of a step goes.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Destination {
+    /// The pipe after the step, or else the output of the line.
+    #[default]
+    Onward,
+    /// The file at this position of [`Step::outputs`].
+    File(usize),
+    /// The error stream of the line, another descriptor, or nowhere.
+    Elsewhere,
+}
+
+/// The streams that a redirection changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Streams {
+    Output,
+    Errors,
+    Both,
+}
+
 /// One simple command in a shell line.
 #[derive(Default)]
 struct Step {
+    /// The shell keywords before its program.
+    keywords: Vec<String>,
     /// The program and its arguments, without leading shell keywords and variable assignments.
     /// Quotes are removed, and variables and command substitutions stay as they are written.
     words: Vec<String>,
     /// The files to which it redirects output.
     outputs: Vec<Output>,
-    /// Whether it redirects its standard error.
-    redirects_errors: bool,
+    output_destination: Destination,
+    /// It is `None` unless the step redirects its standard error.
+    error_destination: Option<Destination>,
     /// Whether it has `&>`, which only some shells read as a redirection.
     has_bash_redirection: bool,
     operator: Operator,
@@ -88,6 +115,33 @@ impl Step {
     /// Whether the step runs one of `programs`. Only the file name is compared, not the folder.
     fn runs(&self, programs: &[&str]) -> bool {
         self.words.first().is_some_and(|word| programs.contains(&base_name(word)))
+    }
+
+    fn has_keyword(&self, keywords: &[&str]) -> bool {
+        self.keywords.iter().any(|keyword| keywords.contains(&keyword.as_str()))
+    }
+
+    /// Whether the step only stands between two operators, or only sets variables.
+    fn is_blank(&self) -> bool {
+        self.keywords.is_empty() && self.words.is_empty() && self.outputs.is_empty()
+    }
+
+    /// Returns how many groups, branches and loops the step opens, minus those that it closes.
+    fn nesting_change(&self) -> isize {
+        let count = |words: &[&str]| {
+            let all_words = self.keywords.iter().chain(self.words.first());
+            all_words.filter(|word| words.contains(&word.as_str())).count().cast_signed()
+        };
+        count(&["{", "if", "while", "for"]) - count(&["}", "fi", "done"])
+    }
+
+    fn redirect(&mut self, streams: Streams, destination: Destination) {
+        if streams != Streams::Errors {
+            self.output_destination = destination;
+        }
+        if streams != Streams::Output {
+            self.error_destination = Some(destination);
+        }
     }
 
     /// Whether the step asks a question, so that an exit code other than 0 only means "no".
@@ -131,8 +185,10 @@ enum WordRole {
     #[default]
     Argument,
     /// The file after `>` or `>>`.
-    Output { appends: bool },
-    /// The file after `<`, or the number after `>&`.
+    Output { streams: Streams, appends: bool },
+    /// The number after `>&`.
+    Descriptor(Streams),
+    /// The file after `<`.
     Ignored,
 }
 
@@ -152,12 +208,27 @@ impl Splitter {
             return;
         }
 
-        let is_prefix =
-            self.step.words.is_empty() && (word.contains('=') || KEYWORDS.contains(&word.as_str()));
+        let step = &mut self.step;
+        let is_before_program = step.words.is_empty();
         match std::mem::take(&mut self.role) {
-            WordRole::Argument if !is_prefix => self.step.words.push(word),
-            WordRole::Output { appends } => self.step.outputs.push(Output { path: word, appends }),
-            WordRole::Argument | WordRole::Ignored => {}
+            WordRole::Argument if is_before_program && KEYWORDS.contains(&word.as_str()) => {
+                step.keywords.push(word);
+            }
+            WordRole::Argument if is_before_program && word.contains('=') => {}
+            WordRole::Argument => step.words.push(word),
+            WordRole::Output { streams, appends } => {
+                step.redirect(streams, Destination::File(step.outputs.len()));
+                step.outputs.push(Output { path: word, appends });
+            }
+            WordRole::Descriptor(streams) => {
+                let destination = match word.as_str() {
+                    "1" => step.output_destination,
+                    "2" => step.error_destination.unwrap_or(Destination::Elsewhere),
+                    _ => Destination::Elsewhere,
+                };
+                step.redirect(streams, destination);
+            }
+            WordRole::Ignored => {}
         }
     }
 
@@ -167,18 +238,24 @@ impl Splitter {
         self.steps.push(std::mem::take(&mut self.step));
     }
 
-    /// Reads the rest of a redirection's operator, after its first `>`.
-    fn begin_output(&mut self, chars: &mut Peekable<Chars<'_>>) {
-        // A digit directly before the operator names the redirected file descriptor.
+    /// Reads a redirection that begins with `>`. A digit directly before it names its stream.
+    fn begin_plain_output(&mut self, chars: &mut Peekable<Chars<'_>>) {
+        let streams = if self.word == "2" { Streams::Errors } else { Streams::Output };
         if matches!(self.word.as_str(), "1" | "2") {
-            self.step.redirects_errors |= self.word == "2";
             self.word.clear();
         }
+        self.begin_output(streams, chars);
+    }
+
+    /// Reads the rest of a redirection's operator, after its first `>`.
+    fn begin_output(&mut self, streams: Streams, chars: &mut Peekable<Chars<'_>>) {
         self.end_word();
 
         let appends = chars.next_if(|c| matches!(c, '>' | '|')) == Some('>');
-        let is_duplication = chars.next_if_eq(&'&').is_some();
-        self.role = if is_duplication { WordRole::Ignored } else { WordRole::Output { appends } };
+        self.role = match chars.next_if_eq(&'&') {
+            Some(_) => WordRole::Descriptor(streams),
+            None => WordRole::Output { streams, appends },
+        };
     }
 }
 
@@ -208,9 +285,9 @@ fn split_steps(line: &str) -> Vec<Step> {
             '"' | '\'' => quote = Some(c),
             '#' if splitter.word.is_empty() => break,
 
-            '>' => splitter.begin_output(&mut chars),
-            '&' if chars.peek() == Some(&'>') => {
-                splitter.step.redirects_errors = true;
+            '>' => splitter.begin_plain_output(&mut chars),
+            '&' if chars.next_if_eq(&'>').is_some() => {
+                splitter.begin_output(Streams::Both, &mut chars);
                 splitter.step.has_bash_redirection = true;
             }
             '<' => {
@@ -377,15 +454,18 @@ pub fn find_log_files(line: &str) -> Vec<LogFile> {
     visit_steps_with_folders(line, |step, folders| {
         let mut outputs = step.outputs.clone();
         outputs.retain(|output| is_log_path(&output.path));
-        if step.redirects_errors || pipes_errors {
-            outputs.extend(step.outputs.last().cloned());
+        if let Some(Destination::File(position)) = step.error_destination {
+            outputs.extend(step.outputs.get(position).cloned());
         }
         if pipes_errors {
+            if let Destination::File(position) = step.output_destination {
+                outputs.extend(step.outputs.get(position).cloned());
+            }
             outputs.extend(read_tee(step));
         }
 
         let is_piped = step.operator == Operator::Pipe;
-        pipes_errors = is_piped && step.redirects_errors && step.outputs.is_empty();
+        pipes_errors = is_piped && step.error_destination == Some(Destination::Onward);
 
         for Output { path, appends } in outputs {
             let is_device = path.starts_with("/dev/");
@@ -419,7 +499,7 @@ pub fn is_silenced(line: &str) -> bool {
     let discards_output = |step: &Step| {
         step.is_fallible_work() && step.outputs.iter().any(|output| output.path == "/dev/null")
     };
-    all_steps(line).iter().any(|step| step.redirects_errors || discards_output(step))
+    all_steps(line).iter().any(|step| step.error_destination.is_some() || discards_output(step))
 }
 
 /// Whether a line asks a question before its work, as in `test -x a && a`, or as its last step. A
@@ -471,63 +551,6 @@ pub fn may_answer_no(line: &str, exit_code: i32) -> bool {
 /// 0.5 answers 127, as it does when it cannot find a program that it should start.
 fn tests_for_program(line: &str) -> bool {
     all_steps(line).iter().any(|step| step.runs(&["command", "type"]))
-}
-
-/// Whether a line can end with 0 although its work has failed. That is so if the work goes into a
-/// pipe or into the background, or is followed by `|| true` or by more work after a `;`. `shell` is
-/// the name or path of the shell that runs the line.
-pub fn hides_exit_code(line: &str, shell: &str) -> bool {
-    if backgrounds_by_mistake(line, shell, NESTING_MAX) {
-        return true;
-    }
-
-    let steps = all_steps(line);
-    let has_pipefail = line.contains("pipefail");
-
-    steps.iter().enumerate().any(|(index, step)| {
-        let next_step = steps.get(index + 1);
-        let is_work = step.is_fallible_work();
-
-        match step.operator {
-            Operator::Pipe => {
-                is_work && !has_pipefail && !next_step.is_some_and(Step::is_condition)
-            }
-            Operator::Background => is_work,
-            Operator::Or => {
-                let is_harmless = |next: &Step| {
-                    next.runs(&["true", ":", "echo", "logger", "mail"])
-                        || next.words == ["exit", "0"]
-                };
-                let follows_work = is_work || ends_with_chained_work(&steps[..index]);
-                follows_work && next_step.is_some_and(is_harmless)
-            }
-            Operator::Sequence => {
-                // The step after the last one of a script is the shell that runs the script.
-                let ends_script = next_step.is_some_and(|next| next.script().is_some());
-                is_work && !ends_script && next_step.is_some_and(Step::is_work)
-            }
-            Operator::And => false,
-        }
-    })
-}
-
-/// Whether a line has `&>`, and its shell does not know that operator. Dash 0.5, which is `/bin/sh`
-/// on Debian, reads `job &>file` as `job & >file`, so the line ends at once with 0.
-fn backgrounds_by_mistake(line: &str, shell: &str, levels_left: usize) -> bool {
-    let knows_operator = matches!(base_name(shell), "bash" | "zsh");
-
-    split_steps(line).iter().any(|step| {
-        if step.has_bash_redirection && !knows_operator {
-            return true;
-        }
-        if levels_left == 0 {
-            return false;
-        }
-
-        let Some(script) = step.script() else { return false };
-        let named_shell = step.words.iter().find(|word| is_shell(word));
-        backgrounds_by_mistake(script, named_shell.map_or(shell, String::as_str), levels_left - 1)
-    })
 }
 
 /// Builds a task name from a command's program and first arguments. It ignores preparations such as
@@ -686,7 +709,11 @@ mod tests {
             ("job&>>out", &["out"]),
             ("job >a.log 2> errors", &["a.log", "errors"]),
             ("pg_dump shop >shop.sql 2>>errors", &["errors"]),
+            ("pg_dump shop 2>>errors >shop.sql", &["errors"]),
+            ("pg_dump shop 2>/dev/null >shop.sql", &[]),
+            ("pg_dump shop 2>&1 >shop.sql", &[]),
             ("pg_dump shop | gzip >shop.gz", &[]),
+            ("pg_dump shop 2>&- | gzip >shop.gz", &[]),
             ("job >/dev/null 2>&1", &[]),
             ("job 2>&1 | tee -a out", &["out"]),
             ("job 2>&1 | ts >>out", &["out"]),
@@ -723,6 +750,48 @@ mod tests {
         ] {
             assert_eq!(hides_exit_code(line, "/bin/sh"), expected, "{line}");
         }
+    }
+
+    /// `/nowhere` stands for work that fails.
+    #[test]
+    fn line_hides_the_exit_code_exactly_if_the_real_shell_ends_with_zero() {
+        let is_misjudged = |line: &&str| {
+            let shell = std::process::Command::new("dash").args(["-c", line]).output().unwrap();
+            hides_exit_code(line, "dash") != shell.status.success()
+        };
+
+        let lines = [
+            "/nowhere; exit 0",
+            "/nowhere; exit",
+            "/nowhere; exit $?",
+            "/nowhere;",
+            "/nowhere; sleep 0; /bin/true",
+            "/nowhere; cd /",
+            "/nowhere; code=$?; echo ended; exit $code",
+            "/nowhere; cd / || exit 1",
+            "/nowhere || touch /dev/null",
+            "/nowhere || false",
+            "/nowhere || exit 1; echo done",
+            "/nowhere || { echo failed; exit 1; }",
+            "/nowhere && date || date",
+            "/nowhere && echo done | cat",
+            "/nowhere && { echo a; echo b; }",
+            "/nowhere && echo done; echo ended",
+            "/nowhere 2>&1 | grep -v noise",
+            "{ cd / && /nowhere; }",
+            "{ /nowhere; } 2>&1 | cat",
+            "for name in a b; do /nowhere $name; done 2>&1 | cat",
+            "if [ -d / ]; then /nowhere; fi",
+            "if [ -d / ]; then /nowhere; else echo skipped; fi",
+            "if /nowhere; then echo done; fi",
+            "echo \"$(date) $(/nowhere)\"",
+            "find / -maxdepth 0 -exec /nowhere {} \\;",
+            "find / -maxdepth 0 -exec /nowhere {} +",
+            "sh -c '/nowhere; cd /'",
+            "sh -c '/nowhere' || true",
+        ];
+        let misjudged: Vec<_> = lines.into_iter().filter(is_misjudged).collect();
+        assert!(misjudged.is_empty(), "{misjudged:#?}");
     }
 
     #[test]
