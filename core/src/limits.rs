@@ -537,6 +537,9 @@ pub const CATCH_UP_MAX: u32 = 1000;
 /// Maximum number of the jobs of one machine that become watched tasks. The others still run.
 pub const MACHINE_JOBS_MAX: usize = 1000;
 
+/// Maximum size of the list in which a machine publishes its jobs and faults.
+pub const MACHINE_LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
+
 /// Failing jobs of one machine for which a node without a quorum sends alerts. They all go with
 /// each
 /// `Hello`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use sched_core::hash::stable_hash;
-use sched_core::limits::MACHINE_JOBS_MAX;
+use sched_core::limits::{MACHINE_JOBS_MAX, MACHINE_LIST_BYTES_MAX};
 use sched_cron::{CronState, Inventory, Line, Overrides, Paths};
 use sched_crontab::shell;
 use sched_proto::action::WatchedAction;
@@ -25,6 +25,12 @@ const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval at which systemd is asked for its timers. That starts at least two processes.
 const TIMER_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Maximum size of the jobs in a list. The rest of the list is left for faults.
+const JOBS_BYTES_MAX: usize = MACHINE_LIST_BYTES_MAX / 4 * 3;
+
+/// Services that end with 0 although the jobs that they start have failed.
+const SERVICES_THAT_HIDE_FAILURES: [&str; 1] = ["anacron.service"];
 
 /// Keeps `jobs` up to date. It stays `None` until all of them are known, because the leader takes
 /// each job that a list lacks for gone.
@@ -132,31 +138,40 @@ fn list_jobs(
     pb::MachineJobs { version: 0, zone: inventory.zone, jobs, faults }
 }
 
-/// Drops jobs of the users who have most, until the leader can publish the rest. So no user can
-/// push out the jobs of another.
+/// Drops jobs of the users whose jobs take most bytes, until the leader can publish the rest. So no
+/// user can push out the jobs of another.
 fn keep_within_limit(jobs: &mut Vec<pb::MachineJob>) -> Option<pb::MachineFault> {
     let count = jobs.len();
-    if count <= MACHINE_JOBS_MAX {
+    let total_bytes: usize = jobs.iter().map(pb::MachineJob::encoded_len).sum();
+    if count <= MACHINE_JOBS_MAX && total_bytes <= JOBS_BYTES_MAX {
         return None;
     }
 
-    let mut counts = BTreeMap::<String, usize>::new();
+    // The rank of a job is the size of its user's jobs up to that one.
+    let mut bytes_of_users = BTreeMap::<String, usize>::new();
     let mut ranked = Vec::new();
     for job in jobs.drain(..) {
         let user = job.action.as_ref().map(|action| action.user.clone()).unwrap_or_default();
-        let rank = counts.entry(user).or_default();
-        *rank += 1;
+        let rank = bytes_of_users.entry(user).or_default();
+        *rank += job.encoded_len();
         ranked.push((*rank, job));
     }
     ranked.sort_by_key(|(rank, _)| *rank);
-    jobs.extend(ranked.into_iter().take(MACHINE_JOBS_MAX).map(|(_, job)| job));
 
-    let (user, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+    let mut kept_bytes = 0;
+    for (_, job) in ranked.into_iter().take(MACHINE_JOBS_MAX) {
+        kept_bytes += job.encoded_len();
+        if kept_bytes > JOBS_BYTES_MAX {
+            break;
+        }
+        jobs.push(job);
+    }
+
+    let kept = jobs.len();
+    let (user, _) = bytes_of_users.into_iter().max_by_key(|(_, bytes)| *bytes)?;
     Some(pb::MachineFault {
         subject: "limit".to_owned(),
-        text: format!(
-            "only {MACHINE_JOBS_MAX} of {count} jobs are tasks, and {user} has most; all still run"
-        ),
+        text: format!("only {kept} of {count} jobs are tasks, and {user} has most; all still run"),
         kind: MachineFaultKind::NoTask.into(),
     })
 }
@@ -182,6 +197,7 @@ fn timer_to_job(timer: &Timer) -> pb::MachineJob {
     let action = WatchedAction {
         id: timer.id.to_string(),
         command: format!("systemctl start {}", timer.service),
+        hides_exit_code: SERVICES_THAT_HIDE_FAILURES.contains(&timer.service.as_str()),
         ..WatchedAction::default()
     };
     pb::MachineJob {
@@ -193,13 +209,16 @@ fn timer_to_job(timer: &Timer) -> pb::MachineJob {
 }
 
 fn describe_cron_state(paths: &Paths, state: CronState) -> Option<pb::MachineFault> {
-    let (mut text, kind) = match state {
+    // Each state has a subject of its own, so that a change from one to the other is announced.
+    let (subject, mut text, kind) = match state {
         CronState::Off | CronState::StandIn => return None,
         CronState::Stopped => (
+            "cron.service",
             "cron.service is not running, so no line starts".to_owned(),
             MachineFaultKind::CronStopped,
         ),
         CronState::RealCron => (
+            "stand-in",
             "the real cron runs in place of the stand-in, so the lines run without a history"
                 .to_owned(),
             MachineFaultKind::RealCron,
@@ -215,8 +234,7 @@ fn describe_cron_state(paths: &Paths, state: CronState) -> Option<pb::MachineFau
         text += &format!("; it also starts these paused tasks: {}", paused.join(", "));
     }
 
-    let subject = "cron.service".to_owned();
-    Some(pb::MachineFault { subject, text, kind: kind.into() })
+    Some(pb::MachineFault { subject: subject.to_owned(), text, kind: kind.into() })
 }
 
 fn describe_timer_fault(error: &io::Error) -> pb::MachineFault {
@@ -242,5 +260,25 @@ mod tests {
         assert!(fault.text.contains("ann has most"), "{}", fault.text);
         assert_eq!(jobs.len(), MACHINE_JOBS_MAX);
         assert!(jobs.contains(&job_of("root")));
+    }
+
+    #[test]
+    fn one_long_line_cannot_make_the_list_too_large() {
+        let schedule = "0,".repeat(MACHINE_LIST_BYTES_MAX);
+        let long = line_to_job(&Line { user: "ann".into(), schedule, ..Line::default() }, false);
+        let short = line_to_job(&Line { user: "root".into(), ..Line::default() }, false);
+        let mut jobs = vec![long, short.clone()];
+
+        let fault = keep_within_limit(&mut jobs).unwrap();
+        assert!(fault.text.contains("ann has most"), "{}", fault.text);
+        assert_eq!(jobs, [short]);
+    }
+
+    #[test]
+    fn real_cron_and_stopped_cron_are_different_alarms() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::below(root.path());
+        let subject = |state| describe_cron_state(&paths, state).unwrap().subject;
+        assert_ne!(subject(CronState::Stopped), subject(CronState::RealCron));
     }
 }

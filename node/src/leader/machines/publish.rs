@@ -39,9 +39,6 @@ use crate::state;
 /// Number of lists that can wait. A worker whose list finds no room sends it again.
 pub(crate) const QUEUE_LENGTH: usize = 16;
 
-/// Maximum size of a list, which is ample for the longest lines that cron accepts.
-pub(crate) const LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
-
 /// Maximum number of faults that are kept of one machine.
 const FAULTS_MAX: usize = 20;
 

@@ -18,8 +18,8 @@ use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::hash::stable_hash;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::{
-    CALL_VALUE_BYTES_MAX, LABELS_MAX, RESULT_BYTES_MAX, SESSION_ATTEMPT_TOKENS_MAX,
-    WORKER_LABELS_BYTES_MAX,
+    CALL_VALUE_BYTES_MAX, LABELS_MAX, MACHINE_LIST_BYTES_MAX, RESULT_BYTES_MAX,
+    SESSION_ATTEMPT_TOKENS_MAX, WORKER_LABELS_BYTES_MAX,
 };
 use sched_core::run::queue::storable_result;
 use sched_core::run::truncate_reason;
@@ -50,7 +50,7 @@ use super::starts::send_postponed_starts;
 use crate::auth::{self, Caller};
 use crate::leader::cluster::disk_guard;
 use crate::leader::effects::send_assigned_runs;
-use crate::leader::machines::publish::{self, Publication};
+use crate::leader::machines::publish::Publication;
 use crate::leader::{LeaderTerm, Leadership, propose_item};
 use crate::shared::{SharedNodeState, StopOnFault};
 use crate::{state, status};
@@ -714,7 +714,7 @@ impl WorkerConnection {
         }
 
         if let Some(jobs) = machine.jobs
-            && jobs.encoded_len() <= publish::LIST_BYTES_MAX
+            && jobs.encoded_len() <= MACHINE_LIST_BYTES_MAX
         {
             let publication = Publication {
                 worker: self.worker.clone(),

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use sched_core::Timestamp;
 use sched_core::run::{RunResult, Verdict};
 use sched_cron::attempts::{self, AttemptFile, AttemptName, Occasion, StartRecord};
-use sched_cron::{EXIT_NO_LINE, LineId, Paths};
+use sched_cron::{EXIT_NO_LINE, LineId, Paths, TaskNames};
 use sched_proto::action::{Action, WatchedAction};
 use sched_proto::worker as pb;
 use sched_supervisor::StopReason;
@@ -111,7 +111,7 @@ impl MachineExecutor {
 
         let (ended, ended_at) =
             self.supervisors.adopt(assignment, file.clone(), stop, output).await;
-        let outcome = match (ended.end, ended.why) {
+        let mut outcome = match (ended.end, ended.why) {
             (ProcessEnd::Detached, _) => return Outcome::detached(),
             (ProcessEnd::SupervisorBlocked, _) => Outcome::stopped(),
             _ if is_service_stopped => Outcome::stopped(),
@@ -124,6 +124,12 @@ impl MachineExecutor {
             }
             (end, _) => self.judge(name.line, &record, read_ending(&file, &record, end)).await,
         };
+
+        // The verdict of a line already considers its command, but that of a service does not.
+        let is_service = record.service_result.is_some();
+        if is_service && action.hides_exit_code && outcome.verdict == Some(Verdict::Success) {
+            outcome.verdict = Some(Verdict::Unverified { has_printed: false });
+        }
 
         let ended_at = ended_at.map(|at| start_time(&record).to_wall_clock_time(at));
         Outcome { ended_at, usage: ended.usage, ..outcome }
@@ -178,14 +184,16 @@ impl MachineExecutor {
         }
 
         let habits = self.habits.clone();
-        let path = self.paths.state_folder().join(HABITS_FILE);
+        let paths = self.paths.clone();
         let storing = spawn_blocking(move || {
             let mut habits = habits.lock();
             if habits.len() >= HABITS_MAX {
-                habits.pop_first();
+                // A line without its habit would have its next silent failure excused.
+                let present = TaskNames::read(&paths)?;
+                habits.retain(|line, _| present.0.contains_key(line));
             }
             habits.insert(line, habit);
-            sched_cron::write_json(&path, &*habits)
+            sched_cron::write_json(&paths.state_folder().join(HABITS_FILE), &*habits)
         });
         if let Ok(Err(error)) = storing.await {
             tracing::warn!(%error, "usual exit codes of the lines not stored");
