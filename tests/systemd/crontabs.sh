@@ -149,6 +149,10 @@ test_cron_events() {
     at_second 55 true
     schedcli cron on
 
+    systemctl stop schedworker
+    ! schedcli cron status >/dev/null || die "cron status succeeds without a worker"
+    systemctl start schedworker
+
     schedcli pause lab.tick
     eventually "the machine has the pause" shows '(paused)' cron status
     dpkg --purge sched 2>&1 | tee /run/said

@@ -127,7 +127,7 @@ fn check_machine(paths: &Paths) -> Result<(), CliError> {
 
 fn switch_off(paths: &Paths) -> Result<(), CliError> {
     let paused = find_paused_tasks(paths);
-    let is_worker_running = systemctl(&["is-active", "schedworker.service"]).is_ok();
+    let is_worker_running = is_worker_running();
 
     if paths.is_switched_on() || paths.cron_state() == CronState::StandIn {
         let link = paths.drop_in_link();
@@ -219,20 +219,33 @@ fn print_status(paths: &Paths) -> Result<(), CliError> {
         ]);
     }
 
-    let state = match paths.cron_state() {
-        CronState::StandIn => {
-            "On: these lines and the system's timers are tasks. Edit them as before."
-        }
-        CronState::Off => {
-            "Off: the real cron starts these lines. `schedcli cron on` makes them tasks."
-        }
-        CronState::RealCron => "On, but the stand-in has failed: the real cron starts these lines.",
-        CronState::Stopped => "On, but cron.service is not running: no line starts.",
-    };
-    output::print_text(&format!("{}\n{state}\n", table.render()))?;
+    let state = describe_state(paths);
+    output::print_text(&format!("{}\n", table.render()))?;
+    if let Ok(text) = state {
+        output::print_text(&format!("{text}\n"))?;
+    }
 
     for fault in faults {
         output::print_warning(&format!("cron ignores all of {fault}"));
     }
-    Ok(())
+    state.map(drop).map_err(|text| CliError::Failed(text.to_owned()))
+}
+
+/// Says who starts the lines. It is an error if they are meant to be watched, and are not.
+fn describe_state(paths: &Paths) -> Result<&'static str, &'static str> {
+    match paths.cron_state() {
+        CronState::Off => {
+            Ok("Off: the real cron starts these lines. `schedcli cron on` makes them tasks.")
+        }
+        CronState::StandIn if is_worker_running() => {
+            Ok("On: these lines and the system's timers are tasks. Edit them as before.")
+        }
+        CronState::StandIn => Err("these lines run, but schedworker does not, so none is reported"),
+        CronState::RealCron => Err("the stand-in has failed, and the real cron starts these lines"),
+        CronState::Stopped => Err("cron.service is not running, so no line starts"),
+    }
+}
+
+fn is_worker_running() -> bool {
+    systemctl(&["is-active", "schedworker.service"]).is_ok()
 }
