@@ -478,6 +478,9 @@ impl Display for Incident {
                 write!(f, "has no more failed calls with the cause {}.", cause_title(reason))
             }
             Orphaned(reason) => write!(f, "runs no more: {reason}."),
+            Recovered(run) if run.state != RunState::Finished || run.reason.is_unverified() => {
+                write!(f, "shows no more failures, but no success either: it {run}")
+            }
             Recovered(run) => write!(f, "has recovered: it {run}"),
             Unscheduled => write!(f, "has lost its schedule."),
             RunsAgain => write!(f, "runs again."),

@@ -132,7 +132,9 @@ impl RecentActivity {
                     RunReason::Unverified { .. } => OccurrenceOutcome::Unverified,
                     _ => OccurrenceOutcome::Finished,
                 });
-                self.finished_at = Some(now);
+                if !reason.is_unverified() {
+                    self.finished_at = Some(now);
+                }
                 self.failing_since = None;
                 if let Some(ran_ms) = ran_ms {
                     let usual_ms = self.usual_ms.unwrap_or(ran_ms);
