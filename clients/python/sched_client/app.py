@@ -56,7 +56,7 @@ class Failure:
     """
 
     is_cancelled: bool = False
-    """Whether the run was cancelled, with steps or an ``external_id``."""
+    """Whether the run has not failed, but was cancelled."""
 
 
 EnqueueHook = Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]]
@@ -321,7 +321,7 @@ class App:
         """Adds a hook for each run that has failed for good.
 
         It is also called after a crash, a time limit or an expiry. A cancelled run
-        reaches it only if that run has begun its steps, or has an ``external_id``.
+        reaches it only if it was running, has stored a step, or has an ``external_id``.
         These hooks run at least once, on any worker of the run's queue, as the job
         ``APP.on_failure`` with three tries.
 

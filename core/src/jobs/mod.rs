@@ -54,6 +54,11 @@ pub const VERSION_LABEL: &str = "app-version";
 /// has the arguments `{"run": ID}`, and inherits the failed run's queue, headers and trace.
 pub const FAILURE_JOB: &str = "on_failure";
 
+/// Whether the task with this name is the [`FAILURE_JOB`] of an application.
+pub fn is_failure_job(name: &str) -> bool {
+    name.split_once('.').is_some_and(|(_, job)| job == FAILURE_JOB)
+}
+
 /// Identifies one version of one application in one namespace.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ReleaseId(pub u64);

@@ -30,7 +30,7 @@ use crate::ids::{RunId, TaskId};
 use crate::jobs::calls::calls_with_key;
 use crate::jobs::group_keys::read_lanes;
 use crate::jobs::lanes::Lane;
-use crate::jobs::{CallDetails, CallOptions, CallStage, Joins, NewCall, not_a_job};
+use crate::jobs::{CallDetails, CallOptions, CallStage, Joins, NewCall, is_failure_job, not_a_job};
 use crate::limits::{ARGUMENT_PREVIEW_BYTES, INLINE_ARGUMENT_BYTES_MAX, LANES_PER_GROUP_KEY_MAX};
 use crate::run::WaitReason::{Backlog, Delayed, Successor};
 use crate::run::reason::StopReason;
@@ -53,6 +53,13 @@ pub(crate) fn enqueue(
     let mut runs = Vec::with_capacity(calls.len());
     for job_calls in calls.chunk_by(|a, b| a.job == b.job) {
         let name = &job_calls[0].job;
+
+        // Its worker reads the run that a call names, with a token that may allow other namespaces.
+        if is_failure_job(name) {
+            let message = format!("only the cluster calls {name}; retry a call that has failed");
+            return Err(Rejection::invalid("job", message).into());
+        }
+
         let task = find_or_create_job(ctx, namespace, name, new_jobs)?;
         if !ctx.caller.can_access_task(&ctx.staged, namespace, task)? {
             return Err(Rejection::not_found(format!("job {name}")).into());

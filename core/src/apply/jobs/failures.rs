@@ -126,16 +126,20 @@ pub(crate) fn note_failure_of_job(
     let is_half_done = |run: &Run| {
         run.state == RunState::Terminated && run.steps.as_ref().is_some_and(|steps| steps.count > 0)
     };
-    // A caller that waits on the external id would otherwise never return.
-    let is_missed = |run: &Run| {
-        let is_stopped = matches!(run.reason, RunReason::Stopped(_));
-        run.state == RunState::Terminated && is_stopped && run.external_id().is_some()
+    let is_stopped = |run: &Run| {
+        run.state == RunState::Terminated && matches!(run.reason, RunReason::Stopped(_))
     };
+    // A caller that waits on the external id would otherwise never return.
+    let is_missed = |run: &Run| is_stopped(run) && run.external_id().is_some();
     let has_failed = |run: &Run| {
         run.state == RunState::Failed || run.state.is_lost() || is_half_done(run) || is_missed(run)
     };
 
-    let has_just_failed = has_failed(new) && !old.is_some_and(has_failed);
+    // The cluster learns of a step only at its end, so a running attempt may be in its first one.
+    let was_running = old.is_some_and(|old| matches!(old.state, RunState::Running { .. }));
+    let is_interrupted = was_running && is_stopped(new);
+
+    let has_just_failed = is_interrupted || (has_failed(new) && !old.is_some_and(has_failed));
     let belongs_to_job = new.call.is_some() || new.releases.is_some();
     if has_just_failed && belongs_to_job && new.child.is_none() {
         ctx.failed_job_runs.push(new.clone());

@@ -32,7 +32,7 @@ use sched_core::alerts::problem::{Problem, ProblemId};
 use sched_core::api_method::ApiMethod;
 use sched_core::hash::stable_hash;
 use sched_core::ids::TaskRef;
-use sched_core::jobs::{APP_LABEL, CallStage, FAILURE_JOB, JobStatus, Release, ReleaseId};
+use sched_core::jobs::{APP_LABEL, CallStage, JobStatus, Release, ReleaseId, is_failure_job};
 use sched_core::limits::RELEASES_MAX;
 use sched_core::schedule::Schedule;
 use sched_core::tables::{Key, StagedView, Table, View, decode_record, read_record};
@@ -301,10 +301,6 @@ impl StoredJob {
     }
 }
 
-fn is_failure_job(name: &str) -> bool {
-    name.split_once('.').is_some_and(|(_, job)| job == FAILURE_JOB)
-}
-
 fn task_ref(spec: &TaskSpec) -> TaskRef {
     TaskRef::Name { namespace: spec.namespace.clone(), name: spec.name.clone().unwrap_or_default() }
 }
@@ -316,7 +312,7 @@ struct Plan {
     /// The workers of each release that has any. The caller's release is always listed.
     workers: BTreeMap<ReleaseId, Vec<Session>>,
     /// The releases of the jobs whose queues the caller does not serve. They keep the
-    /// [`FAILURE_JOB`] while they have no workers, because their calls can expire or become LOST
+    /// `FAILURE_JOB` while they have no workers, because their calls can expire or become LOST
     /// meanwhile.
     other_programs: BTreeSet<ReleaseId>,
     /// False while the disks are full. New and changed definitions are then left to a later
