@@ -260,6 +260,21 @@ def test_sentry_and_opentelemetry_report_each_event_once_from_forks(site: Site) 
     assert site.count_imports() == 1
 
 
+def test_sentry_sends_the_first_event_of_a_fork_while_that_lives(site: Site) -> None:
+    code = """
+        import sentry_sdk
+
+        sentry_sdk.init(dsn=os.environ["DSN"], http_proxy="")
+
+        @app.job()
+        def report() -> None:
+            sentry_sdk.capture_message("first")
+    """
+    with _sentry() as messages, site.worker(code):
+        site.start("report")
+        eventually("the message", lambda: messages == ["first"])
+
+
 @contextmanager
 def _sentry() -> Iterator[list[str]]:
     """Receives events on the address in ``DSN``, and yields their messages."""

@@ -24,6 +24,10 @@ from .supervisor import find_children
 
 #: Libraries that start their threads again in a fork.
 _FORK_AWARE_PACKAGES = ("opentelemetry", "sentry_sdk")
+#: The name of the thread that sends Sentry's events.
+_SENTRY_SENDER = "sentry-sdk.BackgroundWorker"
+#: How long Sentry may take to send the events of the import, in seconds.
+_SENTRY_TIMEOUT = 2
 #: Native threads whose libraries work without them.
 _DISPENSABLE_THREADS = ("jemalloc_bg_thd",)
 
@@ -55,8 +59,7 @@ class Inheritance:
     def prepare(self) -> str:
         """Readies the template for forks. Returns an obstacle, or an empty text."""
         _close_django_connections()
-        if "sentry_sdk" in sys.modules:
-            sys.modules["sentry_sdk"].flush(timeout=2)
+        _stop_sentry_sender()
 
         objects = _Objects()
         for module, (class_name, method) in _POOLS.items():
@@ -129,6 +132,28 @@ def _flush(files: list[Any]) -> None:
     for file in files:
         with suppress(Exception):
             file.flush()
+
+
+def _stop_sentry_sender() -> None:
+    """Sends Sentry's events, and ends the thread that sends them.
+
+    In a fork, Sentry 2.78 and 3.1 start a new thread on the old queue. If the old
+    thread was waiting there, the first event wakes that thread, which the fork lacks.
+    The event then stays in the queue until the next one comes.
+    """
+    sentry = sys.modules.get("sentry_sdk")
+    if sentry is None:
+        return
+
+    sentry.flush(timeout=_SENTRY_TIMEOUT)
+    senders = [
+        thread for thread in threading.enumerate() if thread.name == _SENTRY_SENDER
+    ]
+    transport = sentry.get_client().transport
+    if senders and transport:
+        transport.kill()
+        for thread in senders:
+            thread.join(_SENTRY_TIMEOUT)
 
 
 def _close_django_connections() -> None:
