@@ -240,9 +240,14 @@ def test_beat_schedule_needs_no_beat(site: Site, client: Client) -> None:
         @app.on_after_finalize.connect
         def add_entries(sender, **_):
             sender.add_periodic_task(crontab(30, 7), add.s(1, 2), name="in the morning")
+            sender.add_periodic_task(3600, add.s("private", "words"))
     """)
     with site.worker():
         site.wait_for_notes("beats", 2)
+
+    tasks = client.iterate(f"/v1/tasks?name={site.name}.beat:add", "tasks")
+    (unnamed,) = tasks
+    assert "private" not in unnamed.name
 
     job = client.get_task(f"{site.name}.beat:in the morning")
     next_run = datetime.fromisoformat(job.next_run)
@@ -365,6 +370,63 @@ def test_a_task_in_a_transaction_runs_if_that_commits(site: Site, code: str) -> 
 
     with site.worker("--concurrency=1"):
         assert site.wait_for_notes("sent", 1) == [["kept"]]
+
+
+def test_the_outbox_takes_a_task_outside_of_a_transaction(site: Site) -> None:
+    site.write(DJANGO)
+    script = """
+        migrate()
+        record.delay("plain", log="sent")
+        with transaction.atomic():
+            transaction.on_commit(lambda: record.delay("on commit", log="sent"))
+    """
+    sender = site.run(script, SCHED_ENDPOINT="127.0.0.1:1")
+    assert sender.returncode == 0, sender.stderr
+
+    with site.worker("--concurrency=1"):
+        assert sorted(site.wait_for_notes("sent", 2)) == [["on commit"], ["plain"]]
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "raise self.retry(args=[True], countdown=0)",
+        "return self.replace(self.s(True))",
+        "return self.replace(echo.s(1) | self.s())",
+    ],
+)
+def test_a_retry_or_replacement_outlives_the_rollback_that_it_causes(
+    site: Site, ending: str
+) -> None:
+    task = f"""
+    @app.task(name="atomic", bind=True)
+    def atomic(self, is_second):
+        if is_second:
+            return "second"
+        with transaction.atomic():
+            {ending}
+    """
+    site.write(DJANGO + task)
+    assert site.run("migrate()").returncode == 0
+
+    with site.worker():
+        assert get(site.task("atomic", False).delay()) == "second"
+
+
+def test_a_message_that_the_tracer_cannot_read_fails(
+    site: Site, client: Client
+) -> None:
+    with site.worker():
+        result = site.task("add", 1, 2).apply_async(countdown=3600)
+        model = client.get_run(client.find_run(external_id=result.id))
+
+        # A producer in another language could write `null` for no keyword arguments.
+        arguments = {**model.args, "body": [[1, 2], None, {}]}
+        call = {"job": model.name, "args": arguments, "external_id": "foreign"}
+        client.request("POST", "/v1/calls", [call])
+
+        (run,) = runs_of(client, site.caller.AsyncResult("foreign"))
+    assert run.state == "FAILED"
 
 
 def test_sentry_reports_a_failure_in_the_trace_of_its_caller(site: Site) -> None:

@@ -53,7 +53,7 @@ class _EntryJob(Job[..., Any, Any]):
             return _send_once(app, scheduler, entry)
 
         self._times = times
-        name = _name_job(str(entry.name))
+        name = _name_job(str(entry.name), entry.task)
         super().__init__(
             app, send, {"name": name, "tries": _TRIES, "priority": _PRIORITY}
         )
@@ -64,9 +64,13 @@ class _EntryJob(Job[..., Any, Any]):
         return definition
 
 
-def _name_job(entry_name: str) -> str:
-    """Returns a name that a node takes. A default name has all the arguments."""
-    name = " ".join(entry_name.split())
+def _name_job(entry_name: str, task: str) -> str:
+    """Returns a name that a node takes, and that every viewer may see."""
+    # Celery names an entry without a name after its call, with all the arguments.
+    is_default = entry_name.startswith(f"{task}(")
+    name = task if is_default else entry_name
+
+    name = " ".join(name.replace(",", " ").split())
     name = name.encode()[:_NAME_BYTES_MAX].decode(errors="ignore").strip()
 
     if name != entry_name:

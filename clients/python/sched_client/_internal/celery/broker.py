@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import bisect
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
@@ -39,6 +41,8 @@ _DEADLINE_IN_WORKER = 240.0
 ADD_TO_TRANSACTION = ContextVar[Callable[[Call[Any]], None] | None](
     "sched_client.add_to_transaction", default=None
 )
+
+_IS_OUTBOX_BYPASSED = ContextVar("sched_client.is_outbox_bypassed", default=False)
 
 _brokers: dict[str, Broker] = {}
 
@@ -96,16 +100,30 @@ class Broker:
         return f"{self.app.name}.{celery_queue}"
 
     def send(self, message: Message, queue: str) -> None:
-        """Enqueues a message, or adds it to the open transaction."""
+        """Enqueues a message, or adds it to an outbox."""
         call = self._to_call(message, queue)
         add_to_transaction = ADD_TO_TRANSACTION.get()
 
-        if add_to_transaction:
+        if _IS_OUTBOX_BYPASSED.get():
+            call.enqueue()
+        elif add_to_transaction:
             add_to_transaction(call)
-        elif self._outbox and self._outbox.is_in_transaction:
+        elif self._outbox and (self._outbox.is_in_transaction or self._may_use_row()):
             self._outbox.add_call(call)
         else:
             call.enqueue()
+
+    def _may_use_row(self) -> bool:
+        """Whether a message goes through the outbox although no transaction is open.
+
+        Then an outage does not fail a web request. A worker can wait for the cluster,
+        and Django refuses queries in an event loop.
+        """
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return not self.is_in_worker
+        return False
 
     def _to_call(self, message: Message, queue: str) -> Call[Any]:
         options = dict(message.properties.get(OPTIONS_PROPERTY) or {})
@@ -155,6 +173,16 @@ class Broker:
     @property
     def client(self) -> Client:
         return internals_of(self.app).backend
+
+
+@contextmanager
+def bypassing_outbox() -> Iterator[None]:
+    """Sends the messages of a block at once, whatever becomes of a transaction."""
+    token = _IS_OUTBOX_BYPASSED.set(True)
+    try:
+        yield
+    finally:
+        _IS_OUTBOX_BYPASSED.reset(token)
 
 
 def name_in_url(url: str | list[str] | None) -> str | None:

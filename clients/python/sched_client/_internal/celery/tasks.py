@@ -55,7 +55,7 @@ from ..encoding import to_json
 from ..failures import Discard, describe_error
 from ..process.messages import ALARM_SIGNAL, CeleryFlags
 from ..version import hash_code
-from .broker import Broker
+from .broker import Broker, bypassing_outbox
 from .messages import OPTIONS_PROPERTY, Message, is_message
 
 #: The most tries that a node allows. A further retry is a new call.
@@ -84,6 +84,11 @@ class TaskJob(Job[..., Any, Any]):
         self.task = task
         self.hostname = hostname
         self.celery_queue = _find_queue(task)
+
+        # Both send a message and then raise an exception, which rolls back the task's
+        # transaction. That must not take the message with it.
+        task.retry = bypassing_outbox()(task.retry)
+        task.on_replace = bypassing_outbox()(task.on_replace)
 
         conf = task.app.conf
         self.time_limit = task.time_limit or flags["time_limit"] or conf.task_time_limit
@@ -299,9 +304,14 @@ class _Execution:
         finally:
             _SOFT_LIMIT.ends_at = math.inf
 
-        if outcome.info is None:
-            return states.SUCCESS, None
-        return outcome.info.state, outcome.info.retval
+        if outcome.info is not None:
+            return outcome.info.state, outcome.info.retval
+
+        # The tracer has failed before it could start the task.
+        if outcome.runtime is None and isinstance(outcome.retval, ExceptionInfo):
+            error = outcome.retval.exception
+            return states.FAILURE, getattr(error, "exc", error)
+        return states.SUCCESS, None
 
     def _keep_retry(self, message: Message, queue: str) -> bool:
         """Keeps a message back that may become the next try of this run."""
