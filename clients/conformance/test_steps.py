@@ -861,6 +861,18 @@ def test_new_code_can_tell_that_a_run_is_past_its_new_step(app: Application) -> 
     assert (old.result(), new.result()) == ([[], "a", True], ["c", "a", True])
 
 
+def test_new_step_that_a_run_skips_does_not_keep_it_from_its_refusal(
+    app: Application,
+) -> None:
+    app.start_worker()
+    call = Call(app, "x", A, WAIT)
+    call.wait_for_suspension()
+
+    call.deploy({"if": {"patched": "v2"}, "then": C, "else": {"each": []}}, A, WAIT, B)
+    call.answer(False)
+    assert call.result() == [[], "a", False, "b"]
+
+
 def test_step_takes_one_small_request_and_a_woken_run_one_list(
     app: Application, proxy: FaultProxy
 ) -> None:

@@ -174,11 +174,12 @@ class CallOptions(TypedDict, total=False):
     A call during its run gets one successor. :meth:`Job.find` finds a call by its key.
     """
 
-    if_exists: Literal["keep", "replace", "join"]
+    if_exists: Literal["keep", "replace", "join", "reuse"]
     """What happens to a waiting call with the same ``key``. Default: ``"keep"``.
 
     ``"keep"`` leaves it as it is. ``"replace"`` gives it the new arguments and delay
     (debounce). With ``"join"``, a call that has started gets no successor either.
+    With ``"reuse"``, nor does one that has finished or failed, until it is deleted.
     """
 
     max_wait: Duration

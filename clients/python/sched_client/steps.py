@@ -811,7 +811,7 @@ class _Step:
     def decide_patch(self) -> bool:
         """Returns whether the run takes new steps here, and stores that decision."""
         is_new = not self.replay.has_steps_ahead()
-        self._open({"name": self.name, "value": is_new})
+        self._open({"name": self.name, "value": is_new}, has_effect=False)
         return bool(self.read())
 
     def sleep(self, duration: Duration | datetime) -> None:
@@ -942,9 +942,9 @@ class _Step:
             return decode_value(self.name, result, None)
         return internals_of(call.job).decode_result(result)
 
-    def _open(self, request: StepRequest) -> None:
+    def _open(self, request: StepRequest, *, has_effect: bool = True) -> None:
         self._refuse_open_transaction()
-        closed = self.replay.find_closed(self.name, self.kind)
+        closed = self.replay.find_closed(self.name, self.kind, has_effect=has_effect)
         self._keep_or_suspend(closed or self.replay.submit(request))
 
     def _keep_or_suspend(self, step: StoredStep) -> None:

@@ -240,10 +240,12 @@ export interface EnqueueOptions {
    * - `"keep"` leaves the waiting call unchanged.
    * - `"replace"` gives the waiting call the new argument and start time.
    * - `"join"` is like `"keep"`, but a call that has started also counts.
+   * - `"reuse"` is like `"join"`, but a call that has finished or failed also counts, until it is
+   *   deleted.
    *
    * @defaultValue `"keep"`
    */
-  ifExists?: "keep" | "replace" | "join";
+  ifExists?: "keep" | "replace" | "join" | "reuse";
 
   /**
    * The longest time by which further calls can postpone the waiting call. It needs

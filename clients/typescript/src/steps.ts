@@ -157,7 +157,14 @@ interface StepScope {
 const stepScopes = new AsyncLocalStorage<StepScope>();
 
 /** What turns a stored step into the handler's value. */
-type Decoding = { schema?: Schema | undefined; calls?: readonly Call[]; answers?: AnswerSchemas };
+type Decoding = {
+  schema?: Schema | undefined;
+  calls?: readonly Call[];
+  answers?: AnswerSchemas;
+
+  /** Whether the value is the decision of `patched`. */
+  isPatch?: boolean;
+};
 
 /**
  * Sends a step to the node, with any further fields, and returns it as stored. Returns nothing
@@ -300,7 +307,7 @@ export class Steps {
    * ```
    */
   async patched(name: string): Promise<boolean> {
-    const step = await this.#step(name, "run", {}, async () => {
+    const step = await this.#step(name, "run", { isPatch: true }, async () => {
       const isNew = !(await this.#hasStepsAhead());
       return this.#write(this.#encodeStep(name, { value: isNew }));
     });
@@ -756,7 +763,11 @@ export class Steps {
 
     // Write the step if it is new, or if an earlier attempt has not closed it.
     await this.#waitForTurn(undefined);
-    await this.#refusePassedSteps(name);
+
+    // A patch has no effect, so it may come before a wait that was answered with no.
+    if (!decoding.isPatch || this.#context.assignment.has_newer_steps) {
+      await this.#refusePassedSteps(name);
+    }
 
     const { signal, host } = this.#context;
     if (this.#causes.some((cause) => cause instanceof GiveUp)) {

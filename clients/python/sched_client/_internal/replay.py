@@ -551,8 +551,14 @@ class Replay(ABC):
         """Whether an earlier attempt has reached a step that this one has not."""
         return not self._read_earlier().keys() <= self._used_names
 
-    def find_closed(self, name: str, kind: StepKind) -> StoredStep | None:
-        """Returns the step if it was closed before this attempt."""
+    def find_closed(
+        self, name: str, kind: StepKind, *, has_effect: bool = True
+    ) -> StoredStep | None:
+        """Returns the step if it was closed before this attempt.
+
+        Otherwise, ends the attempt if the job has skipped a step that it must not skip.
+        A step without an effect may come before a wait that was answered with no.
+        """
         step = self._read_earlier().get(name)
         if step and step["kind"] != kind:
             raise ValueError(f"it was a {step['kind']}, and is now a {kind}")
@@ -560,7 +566,8 @@ class Replay(ABC):
             return step
 
         # A coroutine that is held back has yet to reach its later steps.
-        must_check = self._assignment.get("has_newer_steps") or self._has_refusal
+        may_defy_refusal = self._has_refusal and has_effect
+        must_check = self._assignment.get("has_newer_steps") or may_defy_refusal
         if must_check and not self._held_errors:
             ending = self._find_passed_step(before=name)
             if ending:
