@@ -323,6 +323,30 @@ test("QueueEvents reports each job once that has ended while it was cut off", as
   assert.deepEqual(lines, ["ready", "before", "during", "after"]);
 });
 
+test("a call with options of another type stops no list and no QueueEvents", async (t) => {
+  const lab = new Lab(t, layer);
+  const completed = record(await lab.listen(), "completed");
+  await lab.work(async () => {}).waitUntilReady();
+
+  const call = { job: `bull-${lab.name}.process`, args: { name: "a", data: {}, opts: null } };
+  await operator.request("POST", "/calls", [call]);
+  await lab.queue.add("b", {});
+
+  await eventually(() => completed.length === 2);
+  assert.equal((await lab.queue.getCompleted()).length, 2);
+});
+
+test("retryJobs names the jobs that it has left failed", async (t) => {
+  const lab = new Lab(t, layer);
+  const options = { deduplication: { id: "report" } };
+  const worker = lab.work(async () => Promise.reject(new Error("busy")));
+  const failed = await lab.reach(await lab.queue.add("a", {}, options), "failed");
+  await worker.close();
+
+  await lab.queue.add("a", {}, options);
+  await assert.rejects(lab.queue.retryJobs(), new RegExp(`not retried.*: ${failed.id}$`));
+});
+
 test("a worker with a token that may not work says why", async (t) => {
   const { token } = await operator.request("POST", "/tokens", { name: "reader", role: "viewer" });
 

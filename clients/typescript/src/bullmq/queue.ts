@@ -1,4 +1,5 @@
 import { ignoring } from "../cluster/transport.js";
+import { SchedError } from "../errors.js";
 import { Job } from "./job.js";
 import { checkJob, type JobsOptions, type RepeatOptions } from "./options.js";
 import {
@@ -516,6 +517,8 @@ export class Queue<Data = any, Result = any, Name extends string = string> exten
    * Gives each failed job one more attempt.
    *
    * @param options - Which jobs.
+   * @throws `SchedError` with the ids of the jobs that stay failed, because an unfinished job has
+   *   their deduplication id or their scheduler. All other jobs are retried.
    */
   async retryJobs(
     options: {
@@ -533,11 +536,25 @@ export class Queue<Data = any, Result = any, Name extends string = string> exten
 
     // List them all first, because a retried job can fail again at once.
     const failedJobs = await takeRange(this.#store.listJobs("failed"), ALL_OLDEST_FIRST);
-    const runs = failedJobs.map((job) => job.run).filter((run) => endOf(run) <= timestamp);
+    const jobs = failedJobs.filter((job) => endOf(job.run) <= timestamp);
 
-    await mapInGroups(runs, ({ run }) =>
-      this.#store.request("POST", `/runs/${run}/retry`).catch(ignoring(409)),
-    );
+    const outcomes = await mapInGroups(jobs, (job) => this.#retryIfFailed(job));
+    const leftIds = jobs.filter((_, index) => !outcomes[index]).map((job) => job.id);
+    if (leftIds.length > 0) {
+      const cause = "an unfinished job has their deduplication id or their scheduler";
+      throw new SchedError(`some jobs were not retried, because ${cause}: ${leftIds.join(", ")}`);
+    }
+  }
+
+  /** Retries a job. Returns false if the cluster has refused that, and the job is still failed. */
+  async #retryIfFailed({ run }: StoredJob): Promise<boolean> {
+    const reply = await this.#store.request("POST", `/runs/${run.run}/retry`).catch(ignoring(409));
+    if (reply) {
+      return true;
+    }
+
+    const current = await this.#store.read(run.run);
+    return current?.state !== "failed";
   }
 
   /**

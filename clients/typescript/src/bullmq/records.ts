@@ -104,8 +104,8 @@ export function returnValueOf({ returnvalue, returnvalueJson }: Notes): unknown 
  * becomes a job without a name.
  */
 export function readArguments(args: unknown): JobArguments {
-  const { name = "", opts = {}, ...others } = (args ?? { data: {} }) as Partial<JobArguments>;
-  return { name, opts, ...others };
+  const { name, opts, ...others } = (args ?? { data: {} }) as Partial<JobArguments>;
+  return { name: name ?? "", opts: opts ?? {}, ...others };
 }
 
 /** @internal Returns a job's arguments with the newest data among the steps of its run. */
