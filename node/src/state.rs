@@ -17,7 +17,7 @@ use sched_core::tables::{
     read_record,
 };
 use sched_core::task::{Task, TaskStatus};
-use sched_core::workers::session::{DrainedWorker, Session};
+use sched_core::workers::session::{AbsentWorker, DrainedWorker, Session};
 
 /// Greater than every key: the end of a full table scan.
 pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
@@ -279,6 +279,30 @@ pub(crate) fn tasks_of_machines(view: &impl View) -> Result<Vec<TaskId>, Storage
 
     let entries = keys::LocalTask::prefix().scan(view, TASKS_MAX)?;
     entries.iter().map(|(key, _)| Ok(keys::LocalTask::parts(key)?.0)).collect()
+}
+
+/// Whether the jobs of the machine with this name are, or lately were, watched tasks.
+pub(crate) fn has_watched_tasks(view: &impl View, machine: &str) -> Result<bool, StorageFault> {
+    for id in tasks_of_machines(view)? {
+        let status = read_task_status(view, id)?;
+        if status.is_some_and(|status| status.watched_machine() == Some(machine)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the latest session of the worker with a name, unless the cluster has forgotten it.
+pub(crate) fn holder_of_name(
+    view: &impl View,
+    worker: &str,
+) -> Result<Option<Session>, StorageFault> {
+    if let Some(id) = read_record(view, &Key::Worker(worker))? {
+        return session(view, id);
+    }
+
+    let absent: Option<AbsentWorker> = read_record(view, &Key::Absent(worker))?;
+    Ok(absent.map(|absent| absent.session))
 }
 
 pub(crate) fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>, StorageFault> {

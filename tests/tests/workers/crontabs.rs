@@ -7,8 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use chrono::DateTime;
+use rustix::process::Signal;
+use sched_cron::Paths;
+use sched_cron::attempts::{self, AttemptName, Occasion, StartRecord};
 use sched_tests::cli::{self, CliOutput};
 use sched_tests::hook::Hook;
+use sched_tests::impostor::{FakeWorker, hello};
 use sched_tests::worker::Worker;
 use sched_tests::{Cluster, Plan, binaries, eventually, scenario};
 use serde_json::Value;
@@ -67,6 +72,17 @@ impl Machine {
         command.env_clear().env("SCHED_CRON_ROOT", &self.root).kill_on_drop(true);
         self.stand_in = Some(command.spawn()?);
         Ok(())
+    }
+
+    /// Stores the record that the stand-in leaves of a successful start of the first line.
+    fn record_start(&self, due_at: &str) -> Result<()> {
+        let paths = Paths::below(&self.root);
+        let line = sched_cron::inspect(&paths).lines[0].id;
+        let at_ms = DateTime::parse_from_rfc3339(due_at)?.timestamp_millis();
+
+        let name = AttemptName { occasion: Occasion::Due(at_ms), line };
+        let record = StartRecord { started_at_ms: at_ms, ..StartRecord::default() };
+        Ok(attempts::store_ended(&paths, &name, &record, (0, Duration::ZERO), b"")?)
     }
 
     /// Returns the name of the task for the line that Ansible calls `title`.
@@ -283,6 +299,58 @@ fn line_runs_without_cluster_and_worker_and_reaches_the_history_once() {
             Ok(())
         })
         .await
+    });
+}
+
+#[test]
+fn another_token_gets_the_name_of_a_machine_only_once_that_is_forgotten() {
+    scenario(plan(), SCENARIO_TIMEOUT, async |cluster| {
+        let mut machine = Machine::boot(cluster, "#Ansible: report\n@yearly report").await?;
+        wait_for_condition(cluster, &machine.task("report"), "NEW").await?;
+        machine.worker.signal(Signal::TERM)?;
+        machine.worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
+
+        let created = cluster.cli_ok(&["token", "create", "other", "--role", "worker"]).await?;
+        let token = created.split([' ', '=', '\n']).find(|word| word.starts_with("sched_"));
+        let token = token.with_context(|| format!("a token in {created}"))?.parse()?;
+        let impostor = hello("web", 7, 0, &[]);
+
+        let mut refused = FakeWorker::connect(&cluster.nodes[0], &token, impostor.clone()).await?;
+        let first = refused.wait_for_message("an answer", |_| true).await?;
+        let reason = first.refused.context("the other token has got the name")?.reason;
+        ensure!(reason.contains("workers forget web"), "{reason}");
+
+        cluster.cli_ok(&["workers", "forget", "web"]).await?;
+        FakeWorker::open_session(&cluster.nodes[0], &token, impostor).await.map(drop)
+    });
+}
+
+#[test]
+fn backfill_repeats_no_start_that_the_machine_has_yet_to_report() {
+    scenario(plan(), SCENARIO_TIMEOUT, async |cluster| {
+        let mut machine = Machine::boot(cluster, "#Ansible: tick\n@yearly echo >>ticks").await?;
+        let task = &machine.task("tick");
+        machine.wait_for_file("var/lib/sched-cron/tasks.json", task).await?;
+        machine.worker.kill9(cluster).await?;
+
+        let years = 2020..2026;
+        for year in years.clone() {
+            machine.record_start(&format!("{year}-01-01T00:00:00Z"))?;
+        }
+        let range = "--from 2019-12-01T00:00:00Z --to 2025-02-01T00:00:00Z";
+        let backfill: Vec<&str> = ["backfill", task].into_iter().chain(range.split(' ')).collect();
+        cluster.cli_ok(&backfill).await?;
+        machine.worker.start(cluster)?;
+
+        eventually("each occurrence has finished", EVENT_TIMEOUT, async || {
+            let runs = list_runs(cluster, task).await?;
+            ensure!(runs.len() == years.len(), "{runs:?}");
+            ensure!(runs.iter().all(|run| run["state"] == "FINISHED"), "{runs:?}");
+            Ok(())
+        })
+        .await?;
+        ensure!(!machine.root.join("ticks").exists(), "the line has started again");
+        Ok(())
     });
 }
 

@@ -270,6 +270,7 @@ pub(crate) async fn open_session(
         check_machine_is_no_twin(term, caller, worker, link.machine.get_or_init(|| machine))?;
     }
     check_name_is_free(term, caller, worker, *journal, labels, queues)?;
+    check_name_is_no_other_machine(term, caller, worker, *journal)?;
 
     // Copy what the registry needs, because the proposal consumes the command.
     let journal = *journal;
@@ -404,6 +405,36 @@ fn check_machine_is_no_twin(
     term.counters.workers_refused.add(1);
     let reason = format!("a machine with the same disk is connected as {worker:?}");
     Err(convert::failure(FailureKind::NameTaken, reason))
+}
+
+/// Returns an error if a token asks for the name of a machine with watched tasks, and has neither
+/// that machine's token nor its journal. It would get the tasks, and could report their runs.
+fn check_name_is_no_other_machine(
+    term: &LeaderTerm,
+    caller: &Caller,
+    worker: &str,
+    journal: u128,
+) -> Result<(), Failure> {
+    // The holders of the cluster key can do everything.
+    if !matches!(caller.principal, Principal::Token(_)) {
+        return Ok(());
+    }
+
+    let view = term.replica.view();
+    let is_other =
+        |holder: Session| holder.principal != caller.principal && holder.journal != journal;
+    if !state::holder_of_name(&view, worker).or_stop().is_some_and(is_other)
+        || !state::has_watched_tasks(&view, worker).or_stop()
+    {
+        return Ok(());
+    }
+
+    term.counters.workers_refused.add(1);
+    let reason = format!(
+        "the name {worker:?} belongs to a machine with another token; choose another name, or ask \
+         an operator to free it once that machine is GONE: `schedcli workers forget {worker}`"
+    );
+    Err(convert::failure(FailureKind::Denied, reason))
 }
 
 /// Returns an error if another connected worker holds the name, and [may keep

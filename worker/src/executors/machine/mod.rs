@@ -46,6 +46,9 @@ const HABITS_MAX: usize = 10_000;
 /// How long the stand-in may take to begin a line on request.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a run waits for the report of a start that the machine has made by itself.
+const REPORT_SNOOZE_MS: u64 = 10_000;
+
 /// Size of the output in the preview of a result. It is as much as an alert shows.
 const PREVIEW_OUTPUT_BYTES: u64 = 1000;
 
@@ -142,6 +145,15 @@ impl MachineExecutor {
         name: &AttemptName,
         stop: &mut StopSignal,
     ) -> Result<(), Outcome> {
+        // A backfill can arrive before the machine has reported its own start of that occurrence.
+        // The cluster then gives this run to that start.
+        let occasion = Occasion::Due(assignment.scheduled_at.as_millis());
+        let own_start = AttemptName { occasion, line: name.line }.path(&self.paths);
+        if tokio::fs::try_exists(own_start).await.unwrap_or(false) {
+            let reason = "not started: its machine has started this occurrence, and will report it";
+            return Err(Outcome::snooze(REPORT_SNOOZE_MS, reason));
+        }
+
         if let Some(timer) = self.timers.find(name.line) {
             return self.timers.run_service(&timer, name, stop).await;
         }
