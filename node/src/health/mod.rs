@@ -62,7 +62,13 @@ pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
     findings.extend(examine_workers(snapshot));
     findings.extend(examine_journals(snapshot));
 
-    findings.extend(snapshot.members.iter().flat_map(examine_member));
+    for mut finding in snapshot.members.iter().flat_map(examine_member) {
+        // This alarm also stands for the node's machine.
+        if finding.kind == NodeDown && snapshot.machines.absent.contains(&finding.subject) {
+            finding.text += ", and its cron jobs do not run, or run unseen";
+        }
+        findings.push(finding);
+    }
     findings.extend(examine_membership(snapshot));
     findings.extend(examine_zone_data(snapshot));
     findings.extend(examine_replicas(snapshot));

@@ -104,6 +104,16 @@ fn each_fault_reaches_check_status_alarms_and_ping_as_documented() {
     }
 }
 
+#[test]
+fn alarm_about_a_down_node_names_its_watched_jobs() {
+    let mut snapshot = healthy_cluster();
+    snapshot.members[0].member.reachable = Some(false);
+    snapshot.machines.absent.push("n1".to_owned());
+
+    let [finding] = &examine(&snapshot)[..] else { panic!("expected one finding") };
+    assert!(finding.text.contains("its cron jobs"), "{}", finding.text);
+}
+
 fn points(list: &[(u64, u64)]) -> Vec<ComparePoint> {
     let point =
         |(log_index, hash): &(u64, u64)| ComparePoint { log_index: *log_index, hash: *hash };
