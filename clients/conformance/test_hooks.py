@@ -51,6 +51,27 @@ def test_a_faulty_hook_is_reported_and_loses_no_call(
     assert app.client.result(call) == "a" and "enter mark ann" in app.events()
 
 
+def test_a_failure_hook_gets_no_run_of_another_namespace(app: Application) -> None:
+    app.settings["hooks"] = True
+    app.start_worker()
+    eventually("the hook is published", lambda: app.job("on_failure"))
+
+    call = {"job": f"{app.name}.mark", "args": {"tag": "private"}}
+    (foreign,) = app.cluster.api("POST", "/calls?namespace=other", [call])["runs"]
+    app.cluster.api("POST", f"/runs/{foreign}/cancel")
+
+    # Nobody may enqueue the hook, but a submitter can give its task a payload.
+    hook = f"/tasks/{app.name}.on_failure"
+    reasons = []
+    for run in (foreign, "999999:1"):
+        app.cluster.api("PATCH", hook, {"action": {"payload": {"run": run}}})
+        started = app.cluster.api("POST", f"{hook}/run")["run"]
+        reasons.append(app.wait_for_end(started, "FAILED")["reason"].replace(run, ""))
+
+    assert reasons[0] == reasons[1]
+    assert not any("private" in event for event in app.events())
+
+
 def test_each_last_failure_reaches_its_hook_once_even_if_the_worker_has_died(
     app: Application,
 ) -> None:

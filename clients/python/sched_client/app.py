@@ -12,8 +12,9 @@ from typing import Any, Protocol, TypeVar, Unpack, overload
 from ._internal.app_state import AppState
 from ._internal.hooks import FAILURE_JOB, logging_errors, to_hook
 from ._internal.threads import offload
-from .client import Client
-from .context import Context
+from .client import Client, Record
+from .context import Context, GiveUp
+from .errors import Refused
 from .job import Call, Handle, Job, JobOptions, P, R
 
 __all__ = [
@@ -354,7 +355,7 @@ class App:
 
         The return hint is ``Any``, because a job's hint describes its stored result.
         """
-        record = self._internals.backend.get_run(run)
+        record = self._read_own_run(run)
         # The run may have been retried in the meantime.
         if record.state not in ("FAILED", "LOST", "TERMINATED"):
             return None
@@ -383,6 +384,22 @@ class App:
                     pending.append(value)
 
         return _finish_failure_hooks(pending, errors)
+
+    def _read_own_run(self, run: str) -> Record:
+        """Reads a run of this app. The worker's token may allow other namespaces."""
+        client = self._internals.backend
+        try:
+            record = client.get_run(run)
+            task = client.get_task(record.task)
+        except Refused as error:
+            if error.status != 404:
+                raise
+        else:
+            is_of_app = (task.name or "").startswith(f"{self.name}.")
+            if is_of_app and task.namespace == client.namespace:
+                return record
+
+        raise GiveUp(f"run {run} was deleted, or belongs to another application")
 
 
 async def _finish_failure_hooks(

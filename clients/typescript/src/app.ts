@@ -1,7 +1,9 @@
 import type { RunDetails } from "./api.js";
 import { ClusterBackend } from "./cluster/backend.js";
+import { ignoring } from "./cluster/transport.js";
 import type { Context } from "./context.js";
 import { type Duration, toMilliseconds } from "./duration.js";
+import { GiveUp } from "./errors.js";
 import { type EnqueueHook, type Failure, FAILURE_JOB, type Hook, Hooks } from "./hooks.js";
 import { type AnyJob, type Backend, type Handler, Job, type JobOptions } from "./job.js";
 import { checkInteger, checkOptions } from "./options.js";
@@ -280,10 +282,23 @@ export class App {
     }
   }
 
+  /** Reads a run of this application. The worker's token may allow other namespaces. */
+  async #readOwnRun(id: string): Promise<RunDetails> {
+    const read = <Reply>(path: string) => this.request<Reply>("GET", path).catch(ignoring(404));
+
+    const run = await read<RunDetails>(`/runs/${encodeURIComponent(id)}`);
+    const task = run && (await read<{ namespace: string }>(`/tasks/${run.task}`));
+
+    const isInNamespace = task?.namespace === this.#cluster().transport.namespace;
+    if (!isInNamespace || !run?.name?.startsWith(`${this.name}.`)) {
+      throw new GiveUp(`run ${id} was deleted, or belongs to another application`);
+    }
+    return run;
+  }
+
   /** Passes a failed run to every `onFailure` hook, and then throws the first error, if any. */
   async #callFailureHooks(run: string, context: Context): Promise<void> {
-    const path = `/runs/${encodeURIComponent(run)}`;
-    const { state, name, args, reason, error_type } = await this.request<RunDetails>("GET", path);
+    const { state, name, args, reason, error_type } = await this.#readOwnRun(run);
 
     // The run may have been retried in the meantime.
     if (state !== "FAILED" && state !== "LOST" && state !== "TERMINATED") {
