@@ -259,6 +259,20 @@ fact("deduplication with replace leaves one delayed job, with the newest data", 
   assert.deepEqual(versions, [3]);
 });
 
+fact("deduplication with replace spares a job that waits for its next attempt", async (lab) => {
+  const deduplication = { id: "index", ttl: 1, extend: true, replace: true };
+  const options = { deduplication, attempts: 2, backoff: HOUR };
+  const failures = record(lab.work(fail), "failed");
+
+  const first = await lab.queue.add("a", 1, options);
+  await eventually(() => failures.length === 1 && Date.now() > first.timestamp + 100);
+  await lab.reach(first, "delayed");
+  await lab.queue.add("a", 2, { ...options, delay: HOUR });
+
+  const versions = (await lab.queue.getDelayed()).map((job) => job.data);
+  assert.deepEqual(versions.sort(), [1, 2]);
+});
+
 fact("options replace the queue's defaults key by key", async (lab) => {
   const queue = lab.openQueue({ defaultJobOptions: { attempts: 2, backoff: 1 } });
   lab.work(fail);

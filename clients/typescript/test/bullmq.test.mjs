@@ -14,7 +14,7 @@ import { promisify } from "node:util";
 import bullmq from "bullmq";
 import layer from "sched-client/bullmq";
 import { convertPriority } from "../dist/bullmq/options.js";
-import { nameApp } from "../dist/bullmq/store.js";
+import { cluster, nameApp } from "../dist/bullmq/store.js";
 import { createGate, Lab, record, startServers } from "./bullmq-support.mjs";
 import { PACKAGE, readBlocks } from "./packed.mjs";
 import { eventually } from "./support.mjs";
@@ -334,6 +334,23 @@ test("a call with options of another type stops no list and no QueueEvents", asy
 
   await eventually(() => completed.length === 2);
   assert.equal((await lab.queue.getCompleted()).length, 2);
+});
+
+test("a repeated upsert starts the first job that an outage has kept back", async (t) => {
+  const lab = new Lab(t, layer);
+  const upsert = () => lab.queue.upsertJobScheduler("daily", { every: 86_400_000 });
+
+  const { transport } = cluster;
+  const call = transport.call.bind(transport);
+  const outage = t.mock.method(transport, "call", (method, path, ...others) =>
+    path.includes("/run?") ? Promise.reject(new Error("away")) : call(method, path, ...others),
+  );
+  await assert.rejects(upsert(), /away/);
+  outage.mock.restore();
+
+  await Promise.all([upsert(), upsert()]);
+  const task = encodeURIComponent(`bull-${lab.name}/process/daily`);
+  assert.equal((await operator.request("GET", `/tasks/${task}`)).runs_created, 1);
 });
 
 test("retryJobs names the jobs that it has left failed", async (t) => {

@@ -26,8 +26,8 @@ const PLAIN_NAME = /^[!-~]{1,128}$/;
 /** Begins the key of a job with the option `deduplication`. No key of a `jobId` has a space. */
 export const DEDUPLICATION_PREFIX = "deduplication ";
 
-/** BullMQ lets a series of replacements postpone a job for ever, so this must be very long. */
-const REPLACEMENT_WAIT = "365d";
+/** @internal BullMQ lets replacements postpone a job for ever, so this must be very long. */
+export const REPLACEMENT_WAIT = "365d";
 
 /** The options that make a job a part of a flow, or change its place in the queue. */
 const REFUSED_OPTIONS = [
@@ -228,7 +228,6 @@ export function keyOf(opts: JobsOptions): string | undefined {
 /** @internal Returns the fields of `POST /calls` that follow from a job's options. */
 export function toCallFields(opts: JobsOptions): object {
   const key = keyOf(opts);
-  const replaces = deduplicationOf(opts)?.replace;
 
   return {
     ...toStart(opts),
@@ -237,7 +236,6 @@ export function toCallFields(opts: JobsOptions): object {
     key,
     // The index of external ids finds a call at once, also long after its end.
     external_id: key,
-    max_wait: replaces ? REPLACEMENT_WAIT : undefined,
   };
 }
 

@@ -21,7 +21,7 @@ import {
   toName,
 } from "./options.js";
 import type { JobArguments } from "./records.js";
-import { mapInGroups, type QueueStore, TASK_SUFFIX } from "./store.js";
+import { cluster, mapInGroups, type QueueStore, TASK_SUFFIX } from "./store.js";
 import { unsupported } from "./unsupported.js";
 
 /** BullMQ runs the job that was due in an outage, however late that is. */
@@ -136,6 +136,10 @@ export class Schedulers {
 
     const stored = await this.#read(this.#nameOf(id));
     if (stored?.isActive && isDeepStrictEqual(stored.definition, definition)) {
+      // An outage or a crash may have come between the two requests of an earlier upsert.
+      if (stored.lacksFirstJob) {
+        await this.#startFirstJob(stored.taskId);
+      }
       return args;
     }
 
@@ -151,14 +155,26 @@ export class Schedulers {
     const task = this.#toTask(definition, args, schedule);
 
     const path = this.#pathOf(id);
-    const { result } = await this.#store.request<{ result: string }>("PUT", path, {}, task);
+    type Reply = { id: number; result: string };
+    const reply = await this.#store.request<Reply>("PUT", path, {}, task);
+    if (!runsAtOnce(definition)) {
+      return args;
+    }
 
-    // Several processes may start at once. Only the one that has created the task starts its job.
-    const hasNewTimes = stored && !isReplaced ? !hasSameTimes : result === "created";
-    if (hasNewTimes && runsAtOnce(definition)) {
+    if (reply.result === "created") {
+      await this.#startFirstJob(reply.id);
+    } else if (stored && !isReplaced && !hasSameTimes) {
       await this.#store.request("POST", `${path}/run`).catch(ignoring(409));
     }
     return args;
+  }
+
+  /** Starts the first job of a new scheduler once, also if several processes ask for it. */
+  async #startFirstJob(taskId: number): Promise<void> {
+    const { transport } = cluster;
+    const path = transport.inNamespace(`/tasks/${taskId}/run`);
+    const key = `first-job-of-task-${taskId}`;
+    await transport.call("POST", path, undefined, undefined, key).catch(ignoring(409));
   }
 
   #toTask(definition: Definition, args: JobArguments, schedule: Schedule): TaskDocument {
@@ -218,7 +234,14 @@ export class Schedulers {
 
     const next = task.next_run ? Date.parse(task.next_run) : undefined;
     const isActive = !task.ended_at;
-    return { definition: payload.definition, schedule: document?.schedule, next, isActive };
+    const { definition } = payload;
+
+    // A start date may have passed since the upsert, and its schedule then has the first job.
+    const createdAt = Date.parse(task.created_at);
+    const lacksFirstJob = task.runs_created === 0 && runsAtOnce(definition, createdAt);
+
+    const schedule = document?.schedule;
+    return { taskId: task.id, definition, schedule, next, isActive, lacksFirstJob };
   }
 
   #nameOf(id: string): string {
@@ -234,12 +257,16 @@ export class Schedulers {
 type Schedule = TaskDocument["schedule"];
 
 interface StoredScheduler {
+  taskId: number;
   definition: Definition;
   schedule: Schedule;
   next: number | undefined;
 
   /** False once the scheduler has reached its limit or its end date. */
   isActive: boolean;
+
+  /** Whether its first job was due at once, and has not been started. */
+  lacksFirstJob: boolean;
 }
 
 function hasEnded({ endDate }: RepeatOptions): boolean {
@@ -266,8 +293,8 @@ function checkDefinition({ repeat, job }: Definition): void {
 }
 
 /** Whether the first job of a scheduler runs at once, beside the times of its schedule. */
-function runsAtOnce({ repeat, isAligned }: Definition): boolean {
-  const hasStarted = (toMilliseconds(repeat.startDate) ?? 0) <= Date.now();
+function runsAtOnce({ repeat, isAligned }: Definition, now = Date.now()): boolean {
+  const hasStarted = (toMilliseconds(repeat.startDate) ?? 0) <= now;
   return Boolean(repeat.immediately || (repeat.every && !isAligned && hasStarted));
 }
 

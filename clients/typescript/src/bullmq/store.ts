@@ -17,6 +17,7 @@ import {
   type JobsOptions,
   type KeepJobs,
   keyOf,
+  REPLACEMENT_WAIT,
   toCallFields,
   toKeepJobs,
   toName,
@@ -170,7 +171,13 @@ export class QueueStore {
 
     const calls = jobs.map(({ call }, index) => {
       const condition = conditions[index];
-      return condition ? `{"if_exists":"${condition}",${call.slice(1)}` : call;
+      if (!condition) {
+        return call;
+      }
+
+      const maxWait = condition === "replace" ? REPLACEMENT_WAIT : undefined;
+      const fields = JSON.stringify({ if_exists: condition, max_wait: maxWait });
+      return `${fields.slice(0, -1)},${call.slice(1)}`;
     });
     return cluster.sendInBatches(calls);
   }
@@ -188,7 +195,10 @@ export class QueueStore {
 
     const deduplication = deduplicationOf(opts);
     if (deduplication?.replace) {
-      return "replace";
+      // The node would also replace a job that waits for its next attempt, and BullMQ does not.
+      const newest = (opts.attempts ?? 1) > 1 ? await this.#readNewest(key) : undefined;
+      const hasStarted = newest && !hasEnded(newest.state) && newest.run.attempts > 0;
+      return hasStarted ? undefined : "replace";
     }
 
     const isNeverKept = [opts.removeOnComplete, opts.removeOnFail].every(

@@ -201,9 +201,15 @@ export class Transport {
 
   /**
    * Retries a request until it succeeds, is rejected permanently, or reaches the deadline. The node
-   * may wait `waitMs` to respond.
+   * may wait `waitMs` to respond. Requests with the same `ownKey` take effect once within a day.
    */
-  async call<T>(method: string, path: string, body?: Request["body"], waitMs?: number): Promise<T> {
+  async call<T>(
+    method: string,
+    path: string,
+    body?: Request["body"],
+    waitMs?: number,
+    ownKey?: string,
+  ): Promise<T> {
     this.#calledAt = now();
     if (this.#calledAt < this.#breakerOpenUntil) {
       throw new Unreachable(
@@ -212,7 +218,7 @@ export class Transport {
       );
     }
 
-    const idempotencyKey = method === "GET" ? undefined : newIdempotencyKey();
+    const idempotencyKey = method === "GET" ? undefined : (ownKey ?? newIdempotencyKey());
     const request = { method, path, body, idempotencyKey };
     const { deadlineMs } = this.#options;
 
