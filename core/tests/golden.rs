@@ -10,6 +10,10 @@ mod script;
 
 use std::path::PathBuf;
 
+use sched_core::alerts::problem::Problem;
+use sched_core::limits::PROPOSED_PROBLEMS_MAX;
+use sched_core::tables::keys;
+
 #[test]
 fn scripts_match_their_expected_output() {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testscripts");
@@ -38,4 +42,25 @@ fn scripts_match_their_expected_output() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// This script is too long to be read as a file.
+#[test]
+fn approvals_beyond_the_limit_open_one_problem_that_says_so() {
+    let count = PROPOSED_PROBLEMS_MAX + 2;
+    let mut commands = "submit a job manual queue=q\npublish a v1\n".to_owned();
+    commands += &format!("open w queues=q release=v1\ncall a count={count}\n");
+    for number in 1..=count {
+        commands += &format!("assign 1:{number}>w\nstep 1:{number} ok wait=500 prompt=Ship?\n");
+        commands += &format!("complete 1:{number} snooze by=1\n");
+    }
+
+    let mut runner = script::ScriptRunner::new();
+    runner.run(&commands);
+
+    let problems =
+        Problem::scan(runner.tables(), keys::Problem::all(), usize::MAX).expect("tables");
+    let says_so = |problem: &&Problem| problem.report.message().contains("are not announced");
+    assert_eq!(problems.iter().filter(says_so).count(), 1);
+    assert_eq!(problems.len(), PROPOSED_PROBLEMS_MAX + 1);
 }

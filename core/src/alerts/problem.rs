@@ -175,6 +175,11 @@ impl ProblemId {
         Self::new(ProblemKind::Approval, &run.namespace, subject)
     }
 
+    /// Returns the id of the problem which says that steps ask without a problem of their own.
+    pub fn for_unannounced_approvals(namespace: &str) -> Self {
+        Self::new(ProblemKind::Approval, namespace, "unannounced")
+    }
+
     /// Returns the id of the problem that opens if notifications from `namespace` cannot be
     /// delivered to `to`.
     pub fn for_receiver(namespace: &str, to: &NotifyTarget) -> Self {

@@ -110,6 +110,8 @@ pub enum Incident {
     Rescheduled(Timestamp, Timestamp),
     /// A machine no longer reports a job. It may have left its file, or run without being watched.
     JobGone,
+    /// A step asks for an answer, and its namespace has no room for another such problem.
+    TooManyAsk,
 }
 
 /// The details that a report stores about an ended or lost run.

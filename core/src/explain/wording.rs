@@ -496,6 +496,11 @@ impl Display for Incident {
             }
             TaskRemoved => write!(f, "was removed."),
             JobGone => write!(f, "is no longer watched on its machine. It has not recovered."),
+            TooManyAsk => write!(
+                f,
+                "asks for an approval while its namespace has too many open. This request and \
+                 further ones are not announced."
+            ),
             Asks { prompt, key, until, .. } => {
                 let question = shortened_to(prompt, REASON_CHARS_MAX);
                 let for_key = prefixed(" for ", key.as_ref());
@@ -586,6 +591,10 @@ impl Report {
                     "deploy the job with its schedule again, or run `schedcli dismiss missed:{job}`"
                 )
             }
+            (Incident::TooManyAsk, _) => "answer the runs that wait (`schedcli runs --state \
+                                          pending`), and run `schedcli dismiss \
+                                          approval:unannounced`"
+                .into(),
             (Incident::Asks { step, .. }, Some(id)) => {
                 // The name comes from a worker, and people copy this command into a shell.
                 let step = if is_plain_word(step) { step } else { "STEP" };

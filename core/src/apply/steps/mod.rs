@@ -591,14 +591,29 @@ fn ask_for_approval(
     }
 
     let id = ProblemId::for_approval(run, &step.name);
-    if Problem::read(&ctx.staged, &id)?.is_some() || !has_room_for_problem(ctx, &id)? {
+    if Problem::read(&ctx.staged, &id)?.is_some() {
         return Ok(());
+    }
+    if !has_room_for_problem(ctx, &id)? {
+        return report_unannounced_approval(ctx, run);
     }
 
     let key = run.call_key().map(str::to_owned);
     let incident =
         Incident::Asks { step: step.name.clone(), prompt: step.prompt.clone(), key, until };
     let report = Report::for_run(&ctx.staged, run, incident)?;
+    open_problem(ctx, id, |_| report)
+}
+
+/// Opens the one problem that stands for all requests for approval beyond the limit of a namespace.
+/// Nothing counts those requests, so the problem stays until it is dismissed.
+fn report_unannounced_approval(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<(), StorageFault> {
+    let id = ProblemId::for_unannounced_approvals(&run.namespace);
+    if Problem::read(&ctx.staged, &id)?.is_some() {
+        return Ok(());
+    }
+
+    let report = Report::for_task(&ctx.staged, run.id.task, Incident::TooManyAsk)?;
     open_problem(ctx, id, |_| report)
 }
 
