@@ -169,6 +169,7 @@ const FREE_FORM_FLAGS: &[(&str, &str, &str)] = &[
     ("run", "group-key", "the cluster checks group keys"),
     ("pause", "group-key", "the cluster checks group keys"),
     ("resume", "group-key", "the cluster checks group keys"),
+    ("delete-history", "group-key", "the cluster checks group keys"),
     ("group-keys", "rate", "the cluster checks the settings of a group key"),
     ("step wait", "prompt", "any text"),
     ("step wait", "default", "any text"),

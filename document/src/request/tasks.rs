@@ -221,6 +221,9 @@ pub struct DeleteHistory {
     /// cancelled runs
     #[arg(long, value_name = "S", ignore_case = true)]
     state: Option<EndState>,
+    /// Delete only the ended calls with this group key, such as those of one customer
+    #[arg(long, value_name = "KEY")]
+    group_key: Option<String>,
 }
 
 #[derive(ValueEnum, Deserialize, JsonSchema, Clone, Copy, Debug)]
@@ -242,6 +245,7 @@ impl DeleteHistory {
             task: scope.parse_task_ref(task),
             before_unix_ms: InstantOrAge::optional_unix_ms(&self.before, "before", scope)?,
             state: self.state.map_or(v1::RunState::Unspecified as i32, |state| state as i32),
+            group_key: self.group_key.clone(),
         })
     }
 }

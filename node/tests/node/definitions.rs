@@ -141,6 +141,7 @@ async fn history_is_deleted_by_age_and_outcome() {
         task: task_ref(id),
         before_unix_ms,
         state: state.into(),
+        group_key: None,
     };
     let finished = one.call(delete(None, v1::RunState::Finished)).await.unwrap();
     assert_eq!(finished.runs, 2);

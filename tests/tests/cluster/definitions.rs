@@ -83,6 +83,24 @@ fn changed_definition_applies_from_the_next_run() {
 }
 
 #[test]
+fn history_of_one_group_key_is_deleted_alone() {
+    scenario(Plan::nodes(1), EVENT_TIMEOUT, async |cluster| {
+        cluster.enqueue(&["--name", "shop.sync", "--manual", "--queue", "shop", "--job"]).await?;
+        for customer in ["gone", "staying", "gone"] {
+            cluster.cli_ok(&["run", "shop.sync", "--args", "{}", "--group-key", customer]).await?;
+        }
+        for run in ["shop.sync:1", "shop.sync:2", "shop.sync:3"] {
+            cluster.cli_ok(&["cancel", run]).await?;
+        }
+
+        let delete = ["delete-history", "shop.sync", "--group-key", "gone", "--yes"];
+        let deleted = cluster.json(&delete).await?;
+        ensure!(deleted["runs"] == 2, "{deleted}");
+        cluster.cli_ok(&["get", "shop.sync:2"]).await.map(drop)
+    });
+}
+
+#[test]
 fn mistakes_that_would_fail_a_run_are_warned_of() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let set =

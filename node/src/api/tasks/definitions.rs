@@ -205,14 +205,19 @@ pub(crate) async fn delete_history(
     let before = before.unwrap_or(Timestamp::MAX);
     let outcomes = outcomes_for_state(request.state)?;
 
-    // Delete ledger lines only if the request does not filter by outcome, because lines about
-    // missed and skipped occurrences have no outcome.
-    let has_all_outcomes = outcomes.len() == 2;
-    let mut lines_before = has_all_outcomes.then_some(before);
+    let group_key = request.group_key;
+    if group_key.as_deref() == Some("") {
+        return Err(Rejection::invalid("group_key", "is empty; expected a call's key").into());
+    }
+
+    // Delete ledger lines only if the request has no filter for runs, because lines about missed
+    // and skipped occurrences have neither an outcome nor a group key.
+    let is_unfiltered = outcomes.len() == 2 && group_key.is_none();
+    let mut lines_before = is_unfiltered.then_some(before);
 
     let id = reads::resolve_task(&api.replica.view(), &api.caller.access, &task)?;
-    let mut scan =
-        HistoryScan { task: id, outcomes, before, from: None, calls_end: Some((before, 0)) };
+    let calls_end = Some((before, 0));
+    let mut scan = HistoryScan { task: id, outcomes, before, group_key, from: None, calls_end };
     let mut reply = v1::DeleteHistoryReply::default();
     loop {
         let view = api.replica.view();
@@ -269,6 +274,8 @@ struct HistoryScan {
     /// Outcomes whose indexes remain to be scanned. The last element is scanned first.
     outcomes: Vec<RunOutcome>,
     before: Timestamp,
+    /// If set, only calls with this group key are deleted.
+    group_key: Option<String>,
     /// Key at which the scan of the current outcome's index continues. The current outcome is the
     /// last element of `outcomes`.
     from: Option<Vec<u8>>,
@@ -281,7 +288,17 @@ impl HistoryScan {
     /// Returns the numbers of the next runs to delete.
     fn next_batch(&mut self, view: &impl View) -> Result<Vec<u64>, StorageFault> {
         let calls = self.next_calls(view)?;
-        if calls.is_empty() { self.next_ended_runs(view) } else { Ok(calls) }
+        let numbers = if calls.is_empty() { self.next_ended_runs(view)? } else { calls };
+        let Some(group_key) = &self.group_key else { return Ok(numbers) };
+
+        let mut selected = Vec::new();
+        for number in numbers {
+            let run = state::read_run(view, RunId::new(self.task, number))?;
+            if run.is_some_and(|run| run.group_key() == group_key) {
+                selected.push(number);
+            }
+        }
+        Ok(selected)
     }
 
     /// Returns the numbers of the next calls to delete. The result is empty once all calls are
