@@ -58,12 +58,12 @@ mod tests {
     #[test]
     fn record_encoding_is_stable() {
         let identity = Identity { format: 3, node: NodeId(9), cluster: Some([7; 16]) };
-        let golden = "251303090107070707070707070707070707070707b18ef482";
+        let golden = "25140309010707070707070707070707070707070782483f06";
         assert_eq!(hex(&encode(Kind::Identity, &identity)), golden);
         let applied = AppliedState {
             last: Some(LogPosition { term: 7, node: 0, index: 42 }),
             membership: vec![1, 2],
         };
-        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23130107002a020102edf3d5da");
+        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23140107002a020102e9f68c20");
     }
 }

@@ -37,6 +37,7 @@ use serde::{Deserialize, Serialize};
 use self::histogram::Histogram;
 use crate::error::Rejection;
 use crate::hash::identity_hash;
+use crate::ids::RunId;
 use crate::run::rate::Rate;
 use crate::time::Timestamp;
 
@@ -269,6 +270,8 @@ pub struct NewCall {
     pub wait_ms_max: Option<u64>,
     /// Which existing call with the same key is used in place of this call.
     pub joins: Joins,
+    /// The run whose work the call continues. While that runs, the call is accepted work.
+    pub continues: Option<RunId>,
     /// Options.
     pub options: CallOptions,
 }

@@ -100,6 +100,7 @@ pub(super) fn commands() -> [Command; 12] {
         is_expiry_relative: false,
         wait_ms_max: Some(2),
         joins: Joins::Stored,
+        continues: Some(RUN),
         options,
     }];
     [

@@ -131,6 +131,7 @@ impl World {
         let key = rng.one_in(2).then(|| format!("k{}", rng.below(3)));
         let replaces = key.is_some() && rng.one_in(2);
         NewCall {
+            continues: None,
             is_due_relative: rng.one_in(2),
             is_expiry_relative: rng.one_in(2),
             job: rng.one_of(["a", "b"]).into(),

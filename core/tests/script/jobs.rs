@@ -54,6 +54,7 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
                 is_due_relative: line.has("relative"),
                 is_expiry_relative: line.has("relative"),
                 wait_ms_max: line.number("max_wait"),
+                continues: text("continues").map(|run| run.parse().expect("a run")),
                 joins: match (line.has("reuse"), line.has("join")) {
                     (true, _) => Joins::Stored,
                     (false, true) => Joins::Unfinished,

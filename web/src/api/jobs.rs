@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use sched_core::Rejection;
+use sched_core::{Rejection, RunId};
 use sched_document::request::{Duration, RequestScope, Time};
 use sched_document::{Object, ParseError};
+use sched_proto::convert::to_wire;
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::v1::new_call::{Expiry, Start};
 use sched_proto::v1::{self, CallChange};
@@ -143,6 +144,9 @@ pub(super) struct NewCall {
     external_id: Option<String>,
     /// Values that the worker gets beside the arguments, such as a tenant; at most 4 KiB
     headers: Option<BTreeMap<String, String>>,
+    /// The running run whose work this call continues, such as 42:3; the quota then treats the call
+    /// as accepted work
+    continues: Option<String>,
 }
 
 #[derive(PartialEq, Deserialize, JsonSchema)]
@@ -210,6 +214,9 @@ impl NewCall {
             }
         };
         let expiry = self.expires.map(|text| parse_expiry(text, scope)).transpose()?;
+        let continues = self.continues.map(|text| text.parse::<RunId>()).transpose();
+        let continues =
+            continues.map_err(|error| Rejection::invalid("continues", error.to_string()))?;
 
         Ok(v1::NewCall {
             job: self.job,
@@ -228,6 +235,7 @@ impl NewCall {
             request_id: self.request_id,
             external_id: self.external_id,
             headers: self.headers.unwrap_or_default(),
+            continues: continues.map(to_wire::run_id),
         })
     }
 }

@@ -9,7 +9,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from celery import Celery, chain, group
+from celery import Celery, chain, chord, group
 from celery.beat import ScheduleEntry
 from celery.exceptions import TaskRevokedError, WorkerLostError
 from celery.schedules import crontab
@@ -411,6 +411,35 @@ def test_a_retry_or_replacement_outlives_the_rollback_that_it_causes(
 
     with site.worker():
         assert get(site.task("atomic", False).delay()) == "second"
+
+
+def test_a_chain_goes_on_in_a_full_namespace(site: Site, client: Client) -> None:
+    def set_quota(size: str) -> None:
+        command = ["schedcli", "namespace", "set", "default", "--backlog-max", size]
+        subprocess.run(command, check=True, capture_output=True)
+
+    with site.worker("--concurrency=1"):
+        result = chain(site.task("block", "log"), site.task("echo")).delay()
+        site.wait_for_notes("log", 1)
+
+        set_quota("1KiB")
+        try:
+            site.release("log")
+            assert get(result) == "released"
+        finally:
+            set_quota("1GiB")
+
+
+def test_a_chord_whose_results_are_too_large_fails_a_run(
+    site: Site, client: Client
+) -> None:
+    header = [site.task("echo", "x" * 600_000) for _ in range(2)]
+    with site.worker():
+        result = chord(header)(site.task("describe"))
+        runs = [run for member in result.parent for run in runs_of(client, member)]
+
+    (failed,) = [run for run in runs if run.state == "FAILED"]
+    assert "callback" in failed.reason and "at most 1 MiB" in failed.reason
 
 
 def test_a_message_that_the_tracer_cannot_read_fails(

@@ -5,9 +5,10 @@
 
 use crate::access::account::{Fullness, Usage};
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::command::{Admission, CommandWithOrigin};
-use crate::error::Rejection;
+use crate::command::{Admission, Command, CommandWithOrigin};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::RequestKey;
+use crate::run::RunState;
 use crate::tables::DiskLevel;
 
 /// Time after which a request should be repeated if there was no room for it.
@@ -23,6 +24,9 @@ pub(crate) fn admit(
     let has_caller_key = matches!(item.request, Some(RequestKey::Caller { .. }));
 
     match item.command.admission() {
+        Admission::NewWork if is_continuation(ctx, &item.command)? => {
+            limit_growth(ctx, Fullness::Closed)
+        }
         Admission::NewWork => limit_growth(ctx, Fullness::Open),
         Admission::Deployment if ctx.meta.disks.level == DiskLevel::Low => {
             limit_growth(ctx, Fullness::Open)
@@ -33,6 +37,21 @@ pub(crate) fn admit(
         }
         Admission::AcceptedWork | Admission::Relief => Ok(()),
     }
+}
+
+/// Whether a command only enqueues calls that continue one running run. That run holds a slot until
+/// they are stored, so a refusal could block the workers that would make room.
+fn is_continuation(ctx: &ApplyContext<'_>, command: &Command) -> Result<bool, StorageFault> {
+    let Command::Enqueue { namespace, calls, .. } = command else { return Ok(false) };
+    let Some(id) = calls.first().and_then(|call| call.continues) else { return Ok(false) };
+
+    let has_one_origin = calls.iter().all(|call| call.continues == Some(id));
+    if !has_one_origin || ctx.meta.disks.level == DiskLevel::Low {
+        return Ok(false);
+    }
+
+    let Some(run) = ctx.find_run(id)? else { return Ok(false) };
+    Ok(run.namespace == *namespace && matches!(run.state, RunState::Running { .. }))
 }
 
 /// Rejects the current command if it has grown an account, and that account is now beyond the zone

@@ -196,6 +196,7 @@ pub(super) fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, R
         is_expiry_relative: matches!(wire.expiry, Some(Expiry::ExpiresInMs(_))),
         wait_ms_max: wire.max_wait_ms.or(default_wait),
         joins,
+        continues: wire.continues.map(|run| RunId::new(TaskId(run.task), run.number)),
         options: CallOptions {
             // `validate` rejects `i8::MAX`, and names the accepted range.
             priority: wire.priority.map(|priority| priority.try_into().unwrap_or(i8::MAX)),

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 from celery import _state
@@ -47,6 +47,19 @@ _IS_OUTBOX_BYPASSED = ContextVar("sched_client.is_outbox_bypassed", default=Fals
 _brokers: dict[str, Broker] = {}
 
 
+class RunningTask(Protocol):
+    """What the broker needs to know of a task that sends messages."""
+
+    #: The id of its run.
+    run_id: str
+
+    def keep_retry(self, message: Message, queue: str) -> bool:
+        """Returns whether the task keeps a message back, as its own retry."""
+
+    def note_refusal(self, message: Message, error: ValueError) -> None:
+        """Learns of a message that is too large."""
+
+
 class Broker:
     """One application's side of the cluster, which all its connections share."""
 
@@ -73,9 +86,8 @@ class Broker:
 
             self._outbox = DjangoOutbox(self.app, options["outbox"], queue=name)
 
-        self.keep_retry: Callable[[Message, str], bool] | None = None
-        """While a task runs, gets each message and its queue. Returns whether it has
-        kept the message, as the task's own retry."""
+        self.running_task: RunningTask | None = None
+        """The task that this process runs."""
 
     @classmethod
     def named(cls, name: str, options: Mapping[str, Any]) -> Broker:
@@ -144,11 +156,21 @@ class Broker:
             options["at"] = eta
 
         arguments = message.to_arguments()
-        check_size(f"{message.task}: the message", arguments)
+        try:
+            check_size(f"{message.task}: the message", arguments)
+        except ValueError as error:
+            if self.running_task:
+                self.running_task.note_refusal(message, error)
+            raise
 
         job = self._find_job(message.task).options(**options)
         fields = job._call_fields  # noqa: SLF001 - `prepare` would encode arguments
-        return Call(job, {"job": job.task_name, "args": arguments, **fields})
+        document = {"job": job.task_name, "args": arguments, **fields}
+
+        # At a full quota, a chain would otherwise wait in the slot that could free it.
+        if self.running_task:
+            document["continues"] = self.running_task.run_id
+        return Call(job, document)
 
     def _find_job(self, task: str) -> Job[..., Any, Any]:
         """Returns the job of a task. Only a worker knows more than its name."""

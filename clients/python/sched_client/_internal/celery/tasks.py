@@ -232,6 +232,10 @@ class _Execution:
 
         # The retry that the task has sent, with its queue, until the task has ended.
         self._retry: tuple[Message, str] | None = None
+        # The id of the latest message that was too large, with the error.
+        self._refusal: tuple[str, ValueError] | None = None
+
+        self.run_id = attempt.context.run
 
     def run(self, arguments: Mapping[str, Any]) -> None:
         """Runs the task, and raises what its run must end with."""
@@ -247,18 +251,42 @@ class _Execution:
         signals.task_received.send(sender=self._job.hostname, request=request)
 
         broker = self._job.broker
-        broker.keep_retry = self._keep_retry
+        broker.running_task = self
         try:
             state, error = self._trace(request)
             if state == states.RETRY and self._can_retry_in_place():
                 raise self._take_retry() from error.exc or error
         finally:
-            broker.keep_retry = None
-            if self._retry:
-                broker.send(*self._retry)
+            try:
+                if self._retry:
+                    broker.send(*self._retry)
+            finally:
+                broker.running_task = None
 
         if state != states.SUCCESS:
             raise self._choose_ending(request, state, error)
+        self._check_chord_callback(request)
+
+    def note_refusal(self, message: Message, error: ValueError) -> None:
+        self._refusal = (message.id, error)
+
+    def _check_chord_callback(self, request: Any) -> None:
+        """Fails the run if it could not send the callback of its chord.
+
+        Celery stores that error for the callback. But no run would show it.
+        """
+        if not (self._refusal and request.chord):
+            return
+
+        id, error = self._refusal
+        if id == request.chord["options"].get("task_id"):
+            self._note_reported()
+            raise GiveUp(f"it has succeeded, but its chord's callback is lost: {error}")
+
+    def _note_reported(self) -> None:
+        """Notes that Celery knows the outcome of this attempt."""
+        attempt_number = self._attempt.context.attempt_number
+        self._attempt.result_for_next_try = self._notes | {"reported": attempt_number}
 
     def _read_message(self, arguments: Mapping[str, Any]) -> Message:
         if not arguments:
@@ -313,7 +341,7 @@ class _Execution:
             return states.FAILURE, getattr(error, "exc", error)
         return states.SUCCESS, None
 
-    def _keep_retry(self, message: Message, queue: str) -> bool:
+    def keep_retry(self, message: Message, queue: str) -> bool:
         """Keeps a message back that may become the next try of this run."""
         running = self._message
         is_same_call = (
@@ -365,8 +393,7 @@ class _Execution:
         elif is_expected:
             return Discard(f"expected: {describe_error(error)}")
 
-        attempt_number = self._attempt.context.attempt_number
-        self._attempt.result_for_next_try = self._notes | {"reported": attempt_number}
+        self._note_reported()
 
         # Celery has stored a failure, so the run must not go on.
         if isinstance(error, Retry | Snooze):

@@ -78,7 +78,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
         broker = self._broker
         message = Message.from_kombu(raw_message)
-        if not (broker.keep_retry and broker.keep_retry(message, queue)):
+        task = broker.running_task
+        if not (task and task.keep_retry(message, queue)):
             broker.send(message, queue)
 
     def _put_fanout(
