@@ -96,8 +96,10 @@ enum Streams {
 /// One simple command in a shell line.
 #[derive(Default)]
 struct Step {
-    /// The shell keywords before its program.
+    /// The shell keywords before its program, and the parentheses around it.
     keywords: Vec<String>,
+    /// The variable in which it saves the latest exit code, as `code=$?` does.
+    saved_code: Option<String>,
     /// The program and its arguments, without leading shell keywords and variable assignments.
     /// Quotes are removed, and variables and command substitutions stay as they are written.
     words: Vec<String>,
@@ -121,9 +123,15 @@ impl Step {
         self.keywords.iter().any(|keyword| keywords.contains(&keyword.as_str()))
     }
 
-    /// Whether the step only stands between two operators, or only sets variables.
+    /// Whether the step only stands between two operators, or only sets variables to texts.
     fn is_blank(&self) -> bool {
-        self.keywords.is_empty() && self.words.is_empty() && self.outputs.is_empty()
+        let has_command = !self.words.is_empty() || !self.outputs.is_empty();
+        !has_command && self.keywords.is_empty() && self.saved_code.is_none()
+    }
+
+    /// Whether the step only closes a group or a branch, and so passes on an exit code.
+    fn only_closes(&self) -> bool {
+        self.runs(&["fi"]) || (self.words.is_empty() && self.has_keyword(&["}", ")"]))
     }
 
     /// Returns how many groups, branches and loops the step opens, minus those that it closes.
@@ -132,7 +140,7 @@ impl Step {
             let all_words = self.keywords.iter().chain(self.words.first());
             all_words.filter(|word| words.contains(&word.as_str())).count().cast_signed()
         };
-        count(&["{", "if", "while", "for"]) - count(&["}", "fi", "done"])
+        count(&["{", "(", "if", "while", "for"]) - count(&["}", ")", "fi", "done"])
     }
 
     fn redirect(&mut self, streams: Streams, destination: Destination) {
@@ -214,7 +222,9 @@ impl Splitter {
             WordRole::Argument if is_before_program && KEYWORDS.contains(&word.as_str()) => {
                 step.keywords.push(word);
             }
-            WordRole::Argument if is_before_program && word.contains('=') => {}
+            WordRole::Argument if is_before_program && word.contains('=') => {
+                step.saved_code = word.strip_suffix("=$?").map(str::to_owned);
+            }
             WordRole::Argument => step.words.push(word),
             WordRole::Output { streams, appends } => {
                 step.redirect(streams, Destination::File(step.outputs.len()));
@@ -301,7 +311,11 @@ fn split_steps(line: &str) -> Vec<Step> {
             '|' => splitter.end_step(Operator::Pipe),
             ';' | '\n' => splitter.end_step(Operator::Sequence),
 
-            c if c.is_whitespace() || c == '(' || c == ')' => splitter.end_word(),
+            '(' | ')' => {
+                splitter.end_word();
+                splitter.step.keywords.push(c.to_string());
+            }
+            c if c.is_whitespace() => splitter.end_word(),
             c => splitter.word.push(c),
         }
     }
@@ -769,6 +783,21 @@ mod tests {
             "/nowhere; cd /",
             "/nowhere; code=$?; echo ended; exit $code",
             "/nowhere; cd / || exit 1",
+            "/nowhere; grep -q ERROR /dev/null && exit 1; exit 0",
+            "/nowhere; if ! cd /; then exit 1; fi",
+            "/nowhere; cd /; code=$?; exit $code",
+            "/nowhere; code=$?",
+            "set -eu; /nowhere; cd /",
+            "set -e; /nowhere && echo done; cd /",
+            "set -e; set +e; /nowhere; cd /",
+            "set -e; { /nowhere; cd /; } || true",
+            "/nowhere; code=$?; echo ended; [ $code -eq 0 ] || exit $code",
+            "/nowhere; if [ $? -ne 0 ]; then echo failed; exit 1; fi",
+            "if ! /nowhere; then echo failed; exit 1; fi",
+            "/nowhere && (echo a; echo b)",
+            "(/nowhere;) | cat",
+            "/nowhere 2>&1 | grep -Ev noise",
+            "echo \"$(/bin/date) on $(hostname)\"; /nowhere",
             "/nowhere || touch /dev/null",
             "/nowhere || false",
             "/nowhere || exit 1; echo done",

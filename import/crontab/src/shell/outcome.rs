@@ -5,6 +5,9 @@
 
 use super::{NESTING_MAX, Operator, Step, base_name, is_shell, split_steps};
 
+/// Programs that only decorate a message, and so are no work of their own.
+const DESCRIBING_PROGRAMS: [&str; 4] = ["date", "hostname", "id", "whoami"];
+
 /// Whether a line can end with 0 although its work has failed. `shell` is the name or path of the
 /// shell that runs the line.
 ///
@@ -26,14 +29,26 @@ fn script_hides_exit_code(
     let knows_bash_redirection = matches!(base_name(shell), "bash" | "zsh");
 
     let steps = split_commands(script);
+    let mut has_errexit = false;
+    let mut depth = 0;
     for (position, step) in steps.iter().enumerate() {
+        has_errexit = read_errexit(step).unwrap_or(has_errexit);
+        depth += step.nesting_change();
+
+        // `set -e` does not hold in a condition, nor in a group that may be one.
+        let is_plain = depth == 0 && step.keywords.is_empty();
+        let ends_script = has_errexit && is_plain && step.operator == Operator::Sequence;
+
         if step.has_bash_redirection && !knows_bash_redirection {
             return true;
         }
         if drops_inner_exit_code(step) {
             return true;
         }
-        if step.is_fallible_work() && hides_failure(&steps[position..], has_pipefail) {
+        if step.is_fallible_work()
+            && !ends_script
+            && hides_failure(&steps[position..], has_pipefail)
+        {
             return true;
         }
 
@@ -50,6 +65,15 @@ fn script_hides_exit_code(
     false
 }
 
+/// Returns whether a step turns `set -e` on or off, if it does either.
+fn read_errexit(step: &Step) -> Option<bool> {
+    let [program, options, ..] = &step.words[..] else { return None };
+    if program != "set" || !options.contains('e') {
+        return None;
+    }
+    Some(options.starts_with('-'))
+}
+
 fn split_commands(line: &str) -> Vec<Step> {
     let mut steps = split_steps(line);
     steps.retain(|step| !step.is_blank());
@@ -63,8 +87,11 @@ fn drops_inner_exit_code(step: &Step) -> bool {
         return has_word("-exec") && has_word(";");
     }
 
-    // `$((` begins arithmetic.
-    let is_work = |command: &str| !command.starts_with("date") && !command.starts_with('(');
+    let is_work = |command: &str| {
+        // The program is empty in `$((`, which begins arithmetic.
+        let program = command.split([' ', '(', ')']).next().unwrap_or_default();
+        !program.is_empty() && !DESCRIBING_PROGRAMS.contains(&base_name(program))
+    };
     let substitutes_work = |word: &String| word.split("$(").skip(1).any(is_work);
     step.runs(&["echo", "printf"]) && step.words.iter().any(substitutes_work)
 }
@@ -80,7 +107,7 @@ fn hides_failure(mut steps: &[Step], has_pipefail: bool) -> bool {
             Operator::Pipe => return !is_question_about_input(next),
             Operator::And => skip_command(rest),
             Operator::Sequence if next.has_keyword(&["else", "elif"]) => skip_branches(rest),
-            Operator::Sequence if next.has_keyword(&["}"]) || next.runs(&["fi"]) => rest,
+            Operator::Sequence if next.only_closes() => rest,
             Operator::Sequence | Operator::Or => return !leads_to_failing_exit(rest),
         };
     }
@@ -89,7 +116,12 @@ fn hides_failure(mut steps: &[Step], has_pipefail: bool) -> bool {
 
 /// Whether a step asks a question, and is no filter that only removes or stores lines.
 fn is_question_about_input(step: &Step) -> bool {
-    let is_filter = step.words.iter().any(|word| word == "-v")
+    let inverts = |word: &String| match word.strip_prefix('-') {
+        Some(option) if option.starts_with('-') => option == "-invert-match",
+        Some(letters) => letters.contains('v'),
+        None => false,
+    };
+    let is_filter = step.words.iter().any(inverts)
         || step.outputs.iter().any(|output| output.path != "/dev/null");
     step.is_condition() && !is_filter
 }
@@ -121,14 +153,26 @@ fn skip_branches(steps: &[Step]) -> &[Step] {
 
 /// Whether steps that run after a failure reach an `exit` with another code than 0.
 fn leads_to_failing_exit(steps: &[Step]) -> bool {
+    let saved_code = steps.first().and_then(|step| step.saved_code.as_deref());
+
     for (position, step) in steps.iter().enumerate() {
+        let is_failed_code = |word: &str| match word.strip_prefix('$') {
+            Some("?") => position == 0,
+            Some(name) => Some(name.trim_matches(['{', '}'])) == saved_code,
+            None => false,
+        };
+        let is_conditional = matches!(step.operator, Operator::And | Operator::Or)
+            || step.has_keyword(&["if", "while"]);
+
         let words: Vec<&str> = step.words.iter().map(String::as_str).collect();
         match words[..] {
-            ["exit"] | ["exit", "$?"] => return position == 0,
-            // A variable is taken to hold the code of the failure.
+            ["exit"] => return position == 0,
+            ["exit", code] if code.starts_with('$') => return is_failed_code(code),
             ["exit", code] => return code != "0",
             ["false"] => return !hides_failure(&steps[position..], false),
-            _ if step.operator == Operator::Or => return false,
+            // A test of the failure's code is taken to lead to the `exit` behind it.
+            _ if step.is_condition() && words.iter().copied().any(is_failed_code) => {}
+            _ if is_conditional => return false,
             _ => {}
         }
     }
@@ -159,7 +203,16 @@ pub fn find_guards(line: &str) -> Vec<Guard> {
         return Vec::new();
     };
 
-    (0..work_position).filter_map(|position| read_guard(&steps[position..=work_position])).collect()
+    let mut guards = Vec::new();
+    let mut previous_operator = Operator::Sequence;
+    for (position, step) in steps[..work_position].iter().enumerate() {
+        // In `a || test || work`, the answer of the test alone decides nothing.
+        if previous_operator == Operator::Sequence || step.has_keyword(&["if"]) {
+            guards.extend(read_guard(&steps[position..=work_position]));
+        }
+        previous_operator = step.operator;
+    }
+    guards
 }
 
 /// Returns the guard in the first of these steps, if it has one for the work in the last step.
@@ -207,6 +260,9 @@ mod tests {
     fn guard_is_a_test_of_a_file_that_skips_the_work_without_an_error() {
         for (line, expected) in [
             ("test -x /anacron || { cd / && run-parts /etc/cron.daily; }", Some(true)),
+            ("test -x /anacron || ( cd / && run-parts /etc/cron.daily )", Some(true)),
+            ("test -x /a/work || test -x /b/work || exit 0; work", None),
+            ("[ -f /a ] && [ -f /b ] || /work", None),
             ("test -e /run/systemd/system || MODE=1 e2scrub_all", Some(true)),
             ("[ ! -x /work ] || /work", Some(false)),
             ("test -x /work || exit 0; /work", Some(false)),
