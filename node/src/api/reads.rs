@@ -285,9 +285,10 @@ fn explain_task(
     };
 
     if Condition::of(&wire) == Condition::Unverified {
-        let note = "Nothing shows whether its job works: its latest start has done no work, or its \
-                    line ends with the exit code of another command, as behind `|` or `;`. A \
-                    script with `set -e -o pipefail` passes the code on.";
+        let note = "Nothing shows whether its job works: its latest start has done no work, has \
+                    ended silently with its usual code, or its line ends with the exit code of \
+                    another command. With `2>&1` at its end, no code but 0 is usual. For `|` and \
+                    `;`, a script with `set -e -o pipefail` passes the code on.";
         lines.push(note.into());
     }
 

@@ -17,6 +17,8 @@
 //! The code 0 is a success, unless the line hides the code of its work, or a test of a file has
 //! skipped that work.
 //!
+//! The third exception ends for good once the line has ended with 0 three times in a row.
+//!
 //! A lock that another program has held for an hour is a failure, because the line does no work.
 //!
 //! A question about files, or one after the work, counts only if it was answered with "no" before
@@ -54,6 +56,9 @@ const PROGRAMS_WITH_CLEAR_CODES: [&str; 2] = ["curl", "wget"];
 /// How long another program may keep a line from its work. Lines that share a lock take turns.
 const FOREIGN_LOCK_MS_MAX: i64 = 60 * 60 * 1000;
 
+/// A line that has ended with 0 this often in a row was broken at first, and has been repaired.
+const REPAIRED_AFTER_STARTS: u8 = 3;
+
 /// What an attempt file says about the end of its start.
 pub(super) struct Ending {
     pub(super) end: ProcessEnd,
@@ -72,6 +77,8 @@ pub(super) struct Habit {
     usual_codes: BTreeSet<i32>,
     /// The first of the latest starts, if another program has held the lock at each of them.
     locked_out_since_ms: Option<i64>,
+    /// Number of its latest starts that have ended with 0. It stays at [`REPAIRED_AFTER_STARTS`].
+    zeros_in_a_row: u8,
 }
 
 /// Returns the outcome of a start, and adds it to the habit of its line.
@@ -131,11 +138,15 @@ fn judge_status(
     }
     if code == 0 {
         habit.has_ended_with_zero = true;
+        habit.zeros_in_a_row = REPAIRED_AFTER_STARTS.min(habit.zeros_in_a_row + 1);
         return Outcome::new(judge_code_zero(record, ending)).with_code(code);
     }
 
     if ending.findings & LOCK_WAS_TAKEN != 0 {
         return terminated("skipped: its lock was taken");
+    }
+    if habit.zeros_in_a_row < REPAIRED_AFTER_STARTS {
+        habit.zeros_in_a_row = 0;
     }
 
     let shutdown_signals = [Signal::TERM, Signal::HUP, Signal::KILL];
@@ -178,6 +189,7 @@ fn excuse_silent_code(command: &str, code: i32, habit: &mut Habit) -> Option<&'s
 
     // A file that was always there is still there, or its absence is news too.
     let may_be_habit = code < NOT_EXECUTABLE
+        && habit.zeros_in_a_row < REPAIRED_AFTER_STARTS
         && !shell::is_silenced(command)
         && !PROGRAMS_WITH_CLEAR_CODES.contains(&shell::program(command).as_str());
     if !may_be_answer && !may_be_habit {
@@ -260,6 +272,16 @@ mod tests {
                 "timeout 50 poll",
                 &[124, 0, 124, 3],
                 &["unverified", "success", "unverified", "failure"],
+            ),
+            (
+                "repaired",
+                &[1, 0, 0, 0, 1],
+                &["unverified", "success", "success", "success", "failure"],
+            ),
+            (
+                "test -e flag && a",
+                &[1, 0, 0, 0, 1],
+                &["unverified", "success", "success", "success", "unverified"],
             ),
             ("backup | logger", &[0, 1], &["unverified", "failure"]),
             ("missing", &[127, 126], &["failure", "failure"]),
