@@ -76,8 +76,10 @@ impl OutcomeHistory {
 pub struct RecentActivity {
     /// Outcomes of the newest occurrences.
     pub strip: OutcomeHistory,
-    /// End time of the newest successful run.
+    /// End time of the newest finished run.
     pub finished_at: Option<Timestamp>,
+    /// Whether the line of that run hides its exit code.
+    pub is_finish_unverified: bool,
     /// End time of the newest failed run.
     pub failed_at: Option<Timestamp>,
     /// Time at which the newest missed occurrence was recorded.
@@ -102,6 +104,11 @@ pub struct RecentActivity {
 pub(crate) const FLAPPING_GAP_MS_MAX: i64 = 6 * 3_600_000;
 
 impl RecentActivity {
+    /// Returns the end time of the newest finished run, if that is known to have succeeded.
+    pub fn last_success(&self) -> Option<Timestamp> {
+        if self.is_finish_unverified { None } else { self.finished_at }
+    }
+
     /// Whether a task that has just succeeded is likely to fail again. That holds from its second
     /// recovery within the kept outcomes, until none of them is a failure.
     pub(crate) fn is_likely_to_fail_again(&self, now: Timestamp) -> bool {
@@ -132,9 +139,8 @@ impl RecentActivity {
                     RunReason::Unverified { .. } => OccurrenceOutcome::Unverified,
                     _ => OccurrenceOutcome::Finished,
                 });
-                if !reason.is_unverified() {
-                    self.finished_at = Some(now);
-                }
+                self.finished_at = Some(now);
+                self.is_finish_unverified = reason.is_unverified();
                 self.failing_since = None;
                 if let Some(ran_ms) = ran_ms {
                     let usual_ms = self.usual_ms.unwrap_or(ran_ms);

@@ -206,6 +206,7 @@ fn recent_activity() -> RecentActivity {
         is_flapping: true,
         strip,
         finished_at: Some(t(1)),
+        is_finish_unverified: true,
         failed_at: Some(t(2)),
         missed_at: Some(t(3)),
         failing_since: Some(t(4)),

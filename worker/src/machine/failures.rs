@@ -87,6 +87,10 @@ fn find_failure(
     for name in starts.iter().rev().take(STARTS_PER_JOB_MAX) {
         let Some(result) = executor.preview_result(name, time_limit) else { continue };
 
+        // An unverified start ends the failures in a row, but is no success.
+        if matches!(result.verdict, Verdict::Unverified { .. }) {
+            break;
+        }
         if result.verdict.is_success() {
             failure.last_success_ms = Some(result.ended_at.as_millis());
             break;

@@ -181,7 +181,7 @@ fn record_success(
         if let Some(mut problem) = problem
             && let Incident::Failing { last_success, .. } = &mut problem.report.incident
         {
-            *last_success = recent.finished_at;
+            *last_success = recent.last_success();
             ctx.put_charged(&id.namespace, &id.key(), &problem)?;
         }
         return Ok(());
@@ -213,7 +213,7 @@ fn failure_report(
     let incident = Incident::Failing {
         run: summary,
         failures: status.recent.failures,
-        last_success: status.recent.finished_at,
+        last_success: status.recent.last_success(),
     };
     let report = Report::for_run(&ctx.staged, run, incident)?;
     Ok(report.with_output(&shown_run.output_tail))

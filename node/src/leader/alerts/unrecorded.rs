@@ -131,7 +131,9 @@ fn plan_alerts(
     // Without a success in between, the failures continue those that the cluster knows.
     let (failures, last_success) = match failure.last_success_ms {
         Some(at_ms) => (failure.count, Some(Timestamp::from_millis(at_ms))),
-        None => (failure.count.saturating_add(status.recent.failures), status.recent.finished_at),
+        None => {
+            (failure.count.saturating_add(status.recent.failures), status.recent.last_success())
+        }
     };
     if failures < status.policy.alert_after {
         return Ok(Vec::new());
