@@ -322,7 +322,7 @@ class App:
         """Adds a hook for each run that has failed for good.
 
         It is also called after a crash, a time limit or an expiry. A cancelled run
-        reaches it only if it was running, has stored a step, or has an ``external_id``.
+        reaches it only if it had begun, or has an ``external_id``.
         These hooks run at least once, on any worker of the run's queue, as the job
         ``APP.on_failure`` with three tries.
 

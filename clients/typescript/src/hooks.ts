@@ -70,7 +70,7 @@ export interface Failure {
    */
   errorType: string | undefined;
 
-  /** Whether the run has not failed, but was cancelled while it ran, or between its steps. */
+  /** Whether the run has not failed, but was cancelled after it had begun. */
   isCancelled: boolean;
 }
 

@@ -25,7 +25,7 @@ use crate::ids::TaskId;
 use crate::jobs::calls::FailureCause;
 use crate::jobs::{CallOptions, FAILURE_JOB, NewCall, ReleaseId};
 use crate::limits::FAILURE_CAUSES_MAX;
-use crate::run::reason::RunReason;
+use crate::run::reason::{RunReason, StopReason};
 use crate::run::{Creator, Run, RunState, add_starter};
 use crate::tables::{Key, keys};
 use crate::task::{Task, TaskSpec, TaskState, TaskStatus};
@@ -122,28 +122,33 @@ pub(crate) fn note_failure_of_job(
 ) {
     let Some(new) = new else { return };
 
-    // A run that is cancelled between its steps leaves work half done, as a failed one does.
-    let is_half_done = |run: &Run| {
-        run.state == RunState::Terminated && run.steps.as_ref().is_some_and(|steps| steps.count > 0)
-    };
-    let is_stopped = |run: &Run| {
-        run.state == RunState::Terminated && matches!(run.reason, RunReason::Stopped(_))
-    };
-    // A caller that waits on the external id would otherwise never return.
-    let is_missed = |run: &Run| is_stopped(run) && run.external_id().is_some();
-    let has_failed = |run: &Run| {
-        run.state == RunState::Failed || run.state.is_lost() || is_half_done(run) || is_missed(run)
-    };
+    let has_failed =
+        |run: &Run| run.state == RunState::Failed || run.state.is_lost() || is_left_undone(run);
 
-    // The cluster learns of a step only at its end, so a running attempt may be in its first one.
-    let was_running = old.is_some_and(|old| matches!(old.state, RunState::Running { .. }));
-    let is_interrupted = was_running && is_stopped(new);
-
-    let has_just_failed = is_interrupted || (has_failed(new) && !old.is_some_and(has_failed));
+    let has_just_failed = has_failed(new) && !old.is_some_and(has_failed);
     let belongs_to_job = new.call.is_some() || new.releases.is_some();
     if has_just_failed && belongs_to_job && new.child.is_none() {
         ctx.failed_job_runs.push(new.clone());
     }
+}
+
+/// Whether a run was terminated in a way that its application must hear of, as of a failure.
+fn is_left_undone(run: &Run) -> bool {
+    if run.state != RunState::Terminated {
+        return false;
+    }
+    if run.steps.as_ref().is_some_and(|steps| steps.count > 0) {
+        return true;
+    }
+
+    // The cluster learns of a step only at its end, so a run that has begun may be in its first
+    // one. A run that replaces it takes over its work.
+    let RunReason::Stopped(reason) = run.reason else { return false };
+    let is_replaced = matches!(reason, StopReason::Replaced | StopReason::ReplacedManually);
+    let is_interrupted = run.has_started() && !is_replaced;
+
+    // A caller that waits on the external id would otherwise never return.
+    is_interrupted || run.external_id().is_some()
 }
 
 /// Calls the application's [`FAILURE_JOB`] if one release has published both that job and the
