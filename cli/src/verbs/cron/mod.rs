@@ -43,7 +43,7 @@ pub(super) fn execute(verb: CronVerb) -> Result<(), CliError> {
     match verb {
         CronVerb::On => switch_on(&paths),
         CronVerb::Off => switch_off(&paths),
-        CronVerb::Status => print_status(&paths),
+        CronVerb::Status => check_status(&paths),
     }
 }
 
@@ -83,7 +83,12 @@ fn switch_on(paths: &Paths) -> Result<(), CliError> {
         sched_cron::inspect(paths).lines.iter().all(|line| names.0.contains_key(&line.id))
     };
     let is_published = wait_until(has_all_tasks);
-    print_status(paths)?;
+    print_lines(paths)?;
+    match describe_state(paths) {
+        Ok(text) => output::print_text(&format!("{text}\n"))?,
+        // The switch has worked, and a machine may get its worker later.
+        Err(text) => output::print_warning(text),
+    }
 
     if !is_published {
         output::print_warning(
@@ -197,7 +202,13 @@ fn find_paused_tasks(paths: &Paths) -> Vec<String> {
     paused.map(|(_, name)| name).collect()
 }
 
-fn print_status(paths: &Paths) -> Result<(), CliError> {
+fn check_status(paths: &Paths) -> Result<(), CliError> {
+    print_lines(paths)?;
+    let text = describe_state(paths).map_err(|text| CliError::Failed(text.to_owned()))?;
+    output::print_text(&format!("{text}\n"))
+}
+
+fn print_lines(paths: &Paths) -> Result<(), CliError> {
     let Inventory { lines, faults, .. } = sched_cron::inspect(paths);
     let names = TaskNames::read(paths).unwrap_or_default();
     let overrides = Overrides::read(paths).unwrap_or_default();
@@ -219,16 +230,12 @@ fn print_status(paths: &Paths) -> Result<(), CliError> {
         ]);
     }
 
-    let state = describe_state(paths);
     output::print_text(&format!("{}\n", table.render()))?;
-    if let Ok(text) = state {
-        output::print_text(&format!("{text}\n"))?;
-    }
 
     for fault in faults {
         output::print_warning(&format!("cron ignores all of {fault}"));
     }
-    state.map(drop).map_err(|text| CliError::Failed(text.to_owned()))
+    Ok(())
 }
 
 /// Says who starts the lines. It is an error if they are meant to be watched, and are not.
