@@ -51,6 +51,12 @@ class DjangoOutbox(BaseOutbox):
 
         internals_of(self._app).send([call], insert)
 
+    def commit_call(self, call: Call[Any]) -> None:
+        """Adds a call outside of a transaction, and commits it."""
+        if not connections[self._alias].get_autocommit():
+            raise RuntimeError("the row would wait for a commit: autocommit is off")
+        self.add_call(call)
+
     @contextmanager
     def _connect(self, in_transaction: bool) -> Iterator[Execute]:
         def execute(statement: str, **values: Any) -> Any:

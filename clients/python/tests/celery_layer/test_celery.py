@@ -372,9 +372,16 @@ def test_a_task_in_a_transaction_runs_if_that_commits(site: Site, code: str) -> 
         assert site.wait_for_notes("sent", 1) == [["kept"]]
 
 
-def test_the_outbox_takes_a_task_outside_of_a_transaction(site: Site) -> None:
+def test_a_task_outside_of_a_transaction_needs_no_database(site: Site) -> None:
+    site.write(DJANGO)
+    sender = site.run("record.delay('direct', log='sent')")
+    assert sender.returncode == 0, sender.stderr
+
+
+def test_the_outbox_takes_a_task_that_finds_no_cluster(site: Site) -> None:
     site.write(DJANGO)
     script = """
+        app.conf.broker_transport_options["deadline"] = 0.1
         migrate()
         record.delay("plain", log="sent")
         with transaction.atomic():
@@ -428,6 +435,28 @@ def test_a_chain_goes_on_in_a_full_namespace(site: Site, client: Client) -> None
             assert get(result) == "released"
         finally:
             set_quota("1GiB")
+
+
+def test_a_chord_without_native_support_fails_a_run_too(
+    site: Site, client: Client
+) -> None:
+    site.write("""
+        @app.task(name="large")
+        def large():
+            return "x" * 600_000
+    """)
+    backend = {"CELERY_RESULT_BACKEND": f"db+sqlite:///{site.folder}/results.db"}
+    script = "from celery import chord; chord([large.s(), large.s()])(describe.s())"
+    assert site.run(script, **backend).returncode == 0
+
+    unlock = f"{site.name}.celery.chord_unlock"
+    command = site.command("sched", "--concurrency=1")
+    environment = site.environment(**backend)
+    with subprocess.Popen(command, cwd=site.folder, env=environment) as worker:
+        try:
+            eventually("it fails", lambda: client.get_task(unlock).job["failed"])
+        finally:
+            worker.terminate()
 
 
 def test_a_chord_whose_results_are_too_large_fails_a_run(

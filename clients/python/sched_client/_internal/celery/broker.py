@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-import asyncio
 import bisect
 import functools
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import urlsplit
 
 from celery import _state
 
 from ...app import App
 from ...client import Client
+from ...errors import Unreachable
 from ...job import Call, Job
 from ..access import internals_of
 from ..encoding import check_size
+from ..outbox import PREFIX
 from .messages import OPTIONS_PROPERTY, Message
+
+if TYPE_CHECKING:
+    from ..django_outbox import DjangoOutbox
 
 SCHEME = "sched"
 
@@ -113,31 +118,36 @@ class Broker:
 
     def send(self, message: Message, queue: str) -> None:
         """Enqueues a message, or adds it to an outbox."""
-        call = self._to_call(message, queue)
         add_to_transaction = ADD_TO_TRANSACTION.get()
 
         if _IS_OUTBOX_BYPASSED.get():
-            call.enqueue()
+            self._to_call(message, queue).enqueue()
         elif add_to_transaction:
-            add_to_transaction(call)
-        elif self._outbox and (self._outbox.is_in_transaction or self._may_use_row()):
-            self._outbox.add_call(call)
+            add_to_transaction(self._to_call(message, queue))
+        elif self._outbox and self._outbox.is_in_transaction:
+            self._outbox.add_call(self._to_call(message, queue))
+        elif self._outbox:
+            self._enqueue_or_add(message, queue, self._outbox)
         else:
-            call.enqueue()
+            self._to_call(message, queue).enqueue()
 
-    def _may_use_row(self) -> bool:
-        """Whether a message goes through the outbox although no transaction is open.
-
-        Then an outage does not fail a web request. A worker can wait for the cluster,
-        and Django refuses queries in an event loop.
-        """
+    def _enqueue_or_add(
+        self, message: Message, queue: str, outbox: DjangoOutbox
+    ) -> None:
+        """Enqueues a message, or leaves it in the outbox if the cluster is away."""
+        # The cluster may have got the call. The row has its request id, and so makes no
+        # second one.
+        id = os.urandom(16).hex()
         try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            return not self.is_in_worker
-        return False
+            self._to_call(message, queue, request_id=PREFIX + id).enqueue()
+        except Unreachable as outage:
+            try:
+                outbox.commit_call(self._to_call(message, queue, request_id=id))
+            except Exception as error:
+                # The caller expects the error of a broker.
+                raise outage from error
 
-    def _to_call(self, message: Message, queue: str) -> Call[Any]:
+    def _to_call(self, message: Message, queue: str, **more: str) -> Call[Any]:
         options = dict(message.properties.get(OPTIONS_PROPERTY) or {})
         unknown = options.keys() - _CALL_OPTIONS
         if unknown:
@@ -165,7 +175,7 @@ class Broker:
 
         job = self._find_job(message.task).options(**options)
         fields = job._call_fields  # noqa: SLF001 - `prepare` would encode arguments
-        document = {"job": job.task_name, "args": arguments, **fields}
+        document = {"job": job.task_name, "args": arguments, **fields, **more}
 
         # At a full quota, a chain would otherwise wait in the slot that could free it.
         if self.running_task:

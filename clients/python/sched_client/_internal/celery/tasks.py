@@ -275,11 +275,13 @@ class _Execution:
 
         Celery stores that error for the callback. But no run would show it.
         """
-        if not (self._refusal and request.chord):
+        if not self._refusal:
             return
 
+        # With a result backend that has no chords, a task of Celery sends the callback.
         id, error = self._refusal
-        if id == request.chord["options"].get("task_id"):
+        callback_id = (request.chord or {}).get("options", {}).get("task_id")
+        if id == callback_id or self._task.name == "celery.chord_unlock":
             self._note_reported()
             raise GiveUp(f"it has succeeded, but its chord's callback is lost: {error}")
 
