@@ -173,7 +173,9 @@ export class Schedulers {
   async #startFirstJob(taskId: number): Promise<void> {
     const { transport } = cluster;
     const path = transport.inNamespace(`/tasks/${taskId}/run`);
-    const key = `first-job-of-task-${taskId}`;
+
+    // With this prefix, the key holds for all tokens of the namespace.
+    const key = `outbox:first-job-of-task-${taskId}`;
     await transport.call("POST", path, undefined, undefined, key).catch(ignoring(409));
   }
 
