@@ -591,10 +591,13 @@ impl Report {
                     "deploy the job with its schedule again, or run `schedcli dismiss missed:{job}`"
                 )
             }
-            (Incident::TooManyAsk, _) => "answer the runs that wait (`schedcli runs --state \
-                                          pending`), and run `schedcli dismiss \
-                                          approval:unannounced`"
-                .into(),
+            (Incident::TooManyAsk, _) => {
+                let task = self.task.map_or("TASK".to_owned(), |task| task.to_string());
+                format!(
+                    "answer the runs that wait (`schedcli runs {task} --state pending`, also for \
+                     other jobs), and run `schedcli dismiss approval:unannounced`"
+                )
+            }
             (Incident::Asks { step, .. }, Some(id)) => {
                 // The name comes from a worker, and people copy this command into a shell.
                 let step = if is_plain_word(step) { step } else { "STEP" };
