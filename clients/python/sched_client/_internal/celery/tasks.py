@@ -339,8 +339,8 @@ class _Execution:
 
         # The tracer has failed before it could start the task.
         if outcome.runtime is None and isinstance(outcome.retval, ExceptionInfo):
-            error = outcome.retval.exception
-            return states.FAILURE, getattr(error, "exc", error)
+            wrapper = outcome.retval.exception
+            return states.FAILURE, getattr(wrapper, "exc", wrapper)
         return states.SUCCESS, None
 
     def keep_retry(self, message: Message, queue: str) -> bool:
