@@ -9,6 +9,7 @@ pub(crate) mod revisions;
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::apply::history::revisions::delete_revisions;
 use crate::apply::index::wake_releaser;
+use crate::apply::jobs::failures::awaits_failure_job;
 use crate::apply::runs::delete_run;
 use crate::command::Reply;
 use crate::error::StorageFault;
@@ -40,6 +41,9 @@ pub(crate) fn delete(
         // caller read it. Skip child runs, because they are deleted with their parent. A run stays
         // until its subtasks are cancelled.
         if !run.state.is_terminal() || run.child.is_some() || run.abandoned_gather().is_some() {
+            continue;
+        }
+        if awaits_failure_job(ctx, &run)? {
             continue;
         }
 

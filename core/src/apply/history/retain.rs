@@ -11,6 +11,7 @@ use crate::apply::audit::prune_audit_log;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::dependencies::needs::is_awaited;
 use crate::apply::jobs::expire_calls;
+use crate::apply::jobs::failures::awaits_failure_job;
 use crate::apply::runs::rate::prune_start_logs;
 use crate::apply::runs::{delete_run, ended_run_numbers, is_exempt_from_pruning, stop_run};
 use crate::apply::steps::subtasks::{HALF_DONE_RECHECK_MS, is_half_done};
@@ -242,7 +243,7 @@ fn end_time_for_retention(
     if is_newest || is_awaited(ctx, status, run)? {
         return Ok(ctx.now().plus_millis(NEEDED_RUN_RECHECK_MS));
     }
-    if is_half_done(ctx, run)? {
+    if is_half_done(ctx, run)? || awaits_failure_job(ctx, run)? {
         return Ok(until.plus_millis(HALF_DONE_RECHECK_MS));
     }
     Ok(ended_at)

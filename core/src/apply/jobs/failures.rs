@@ -12,7 +12,7 @@
 //!
 //! **The application is told.** It may define a job with the name [`FAILURE_JOB`].
 //! [`note_failure_of_job`] collects the failed runs, and [`call_failure_job`] later creates a call
-//! of that job for each of them.
+//! of that job for each of them. Nothing deletes such a run while it [`awaits_failure_job`].
 
 use crate::alerts::problem::ProblemId;
 use crate::alerts::report::{Incident, Report, RunSummary};
@@ -21,8 +21,8 @@ use crate::apply::ctx::ApplyContext;
 use crate::apply::jobs::enqueue::add_call;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
-use crate::ids::TaskId;
-use crate::jobs::calls::FailureCause;
+use crate::ids::{RunId, TaskId};
+use crate::jobs::calls::{FailureCause, calls_with_external_id};
 use crate::jobs::{CallOptions, FAILURE_JOB, NewCall, ReleaseId};
 use crate::limits::FAILURE_CAUSES_MAX;
 use crate::run::reason::{RunReason, StopReason};
@@ -165,15 +165,39 @@ pub(super) fn call_failure_job(
     let CallOptions { queue, headers, .. } =
         failed.call.map(|call| call.options).unwrap_or_default();
     let queue = queue.or(spec.action.queue);
+    let external_id = Some(failure_call_id(failed.id));
     let call = NewCall {
         arguments: format!(r#"{{"run":"{}"}}"#, failed.id).into(),
-        options: CallOptions { queue, headers, ..CallOptions::default() },
+        options: CallOptions { queue, headers, external_id, ..CallOptions::default() },
         ..NewCall::default()
     };
 
     let mut status = old.clone();
     add_call(ctx, task, &mut status, &call, creator)?;
     ctx.update_status(task, &old, &status)
+}
+
+/// Returns the external id of the calls that tell the [`FAILURE_JOB`] of a run.
+fn failure_call_id(run: RunId) -> String {
+    format!("{FAILURE_JOB}:{run}")
+}
+
+/// Whether the [`FAILURE_JOB`] has yet to read a run. Its call holds only the run's id, so the run
+/// must stay until that call has finished, or is cancelled or dismissed.
+pub(crate) fn awaits_failure_job(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, StorageFault> {
+    if run.state == RunState::Finished {
+        return Ok(false);
+    }
+    if ctx.failed_job_runs.iter().any(|failed| failed.id == run.id) {
+        return Ok(true);
+    }
+
+    // A run that has failed several times has several calls. The newest reads the same run.
+    let id = failure_call_id(run.id);
+    match calls_with_external_id(&ctx.staged, &run.namespace, &id, None, 1)?.first() {
+        Some(call) => Ok(!ctx.listed_run(*call)?.is_history()),
+        None => Ok(false),
+    }
 }
 
 /// Returns the creator of a failed run, with all callers that count as its starters.

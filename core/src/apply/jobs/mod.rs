@@ -14,7 +14,7 @@ use super::runs::retry::begin_new_round;
 use super::tasks::dequeue::dequeue_now;
 use super::tasks::update::requeue_waiting_runs;
 use crate::apply::alerts::notice::notify_of_end;
-use crate::apply::jobs::failures::{classify_failure, report_failure};
+use crate::apply::jobs::failures::{awaits_failure_job, classify_failure, report_failure};
 use crate::apply::steps::subtasks::{HALF_DONE_RECHECK_MS, is_half_done};
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
@@ -159,7 +159,8 @@ pub(crate) fn retry_call(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<(), St
 }
 
 /// Deletes up to `limit` calls, and returns their number. It stops before a call whose subtasks
-/// are still to be cancelled, and skips up to `spared_max` half-done subtasks.
+/// are still to be cancelled, and skips up to `spared_max` half-done subtasks. It also skips the
+/// calls that the failure job has yet to read.
 fn delete_calls(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
@@ -175,7 +176,13 @@ fn delete_calls(
             break;
         }
 
-        if spared < spared_max && is_half_done(ctx, &call)? {
+        if awaits_failure_job(ctx, &call)? {
+            // Many such calls move to the back, so that they cannot stop the deletion of others.
+            spared += 1;
+            if spared > spared_max {
+                spare_call(ctx, &call, ctx.now())?;
+            }
+        } else if spared < spared_max && is_half_done(ctx, &call)? {
             spared += 1;
         } else {
             ctx.set_run(call.id, Some(&call), None)?;
@@ -215,7 +222,7 @@ pub(crate) fn expire_calls(
                 break;
             }
 
-            if is_half_done(ctx, &call)? {
+            if is_half_done(ctx, &call)? || awaits_failure_job(ctx, &call)? {
                 let spared_at = cutoff.plus_millis(HALF_DONE_RECHECK_MS);
                 spare_call(ctx, &call, spared_at)?;
                 recheck = Some(spared_at);
@@ -232,7 +239,7 @@ pub(crate) fn expire_calls(
     Ok(more)
 }
 
-/// Makes retention treat an expired call as if it had ended at `spared_at`, so that the call does
+/// Makes retention treat a call as if it had ended at `spared_at`, so that the call does
 /// not hold up the deletion of later calls.
 fn spare_call(
     ctx: &mut ApplyContext<'_>,

@@ -37,6 +37,7 @@ use crate::apply::dependencies::needs::{are_all_live_runs_needing, is_awaited, n
 use crate::apply::history::outcomes::{record_outcome_without_run, record_run_outcome};
 use crate::apply::index::wake_releaser;
 use crate::apply::jobs::end_call;
+use crate::apply::jobs::failures::awaits_failure_job;
 use crate::apply::runs::children::{delete_children, end_child, settle_parent_of, stop_parent};
 use crate::apply::runs::group::state_for_due_run;
 use crate::apply::runs::overlap::{place_run, release_next_deferred_run};
@@ -427,8 +428,8 @@ fn oldest_ended_runs(
 }
 
 /// Whether an ended run stays although it exceeds the retention limits. This applies to the task's
-/// newest ended runs (`TaskStatus::current`), recently retried runs, awaited runs, and half-done
-/// subtasks.
+/// newest ended runs (`TaskStatus::current`), recently retried runs, awaited runs, half-done
+/// subtasks, and runs that the failure job has yet to read.
 pub(crate) fn is_exempt_from_pruning(
     ctx: &ApplyContext<'_>,
     status: &TaskStatus,
@@ -442,7 +443,7 @@ pub(crate) fn is_exempt_from_pruning(
         return Ok(true);
     }
 
-    Ok(is_awaited(ctx, status, run)? || is_half_done(ctx, run)?)
+    Ok(is_awaited(ctx, status, run)? || is_half_done(ctx, run)? || awaits_failure_job(ctx, run)?)
 }
 
 /// Returns up to `limit` run numbers, starting at `first`, for the task's runs that ended with

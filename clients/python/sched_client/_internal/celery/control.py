@@ -212,7 +212,12 @@ def _describe_calls(
     broker: Broker, runs: Iterator[Record], safe: bool | None
 ) -> list[tuple[Record, dict[str, Any]]]:
     """Returns the runs that carry a message, each as ``Request.info`` describes it."""
-    with_message = (run for run in runs if run.get("call", {}).get("external_id"))
+    failure_job = f"{broker.app.name}.{FAILURE_JOB}"
+    with_message = (
+        run
+        for run in runs
+        if run.get("call", {}).get("external_id") and run.name != failure_job
+    )
 
     calls = []
     for listed in itertools.islice(with_message, LISTED_CALLS_MAX):
