@@ -11,6 +11,8 @@ mod script;
 use std::path::PathBuf;
 
 use sched_core::alerts::problem::Problem;
+use sched_core::alerts::report::Incident;
+use sched_core::hash::stable_hash;
 use sched_core::limits::PROPOSED_PROBLEMS_MAX;
 use sched_core::tables::keys;
 
@@ -46,8 +48,8 @@ fn scripts_match_their_expected_output() {
 
 /// This script is too long to be read as a file.
 #[test]
-fn approvals_beyond_the_limit_open_one_problem_that_says_so() {
-    let count = PROPOSED_PROBLEMS_MAX + 2;
+fn approvals_beyond_the_limit_are_announced_when_there_is_room() {
+    let count = PROPOSED_PROBLEMS_MAX + 4;
     let mut commands = "submit a job manual queue=q\npublish a v1\n".to_owned();
     commands += &format!("open w queues=q release=v1\ncall a count={count}\n");
     for number in 1..=count {
@@ -55,12 +57,25 @@ fn approvals_beyond_the_limit_open_one_problem_that_says_so() {
         commands += &format!("complete 1:{number} snooze by=1\n");
     }
 
+    // Returns the numbers of the last runs that are announced, and whether a problem says that
+    // others are not.
     let mut runner = script::ScriptRunner::new();
-    runner.run(&commands);
+    let mut play = |commands: &str| {
+        runner.run(commands);
+        let problems = Problem::scan(runner.tables(), keys::Problem::all(), usize::MAX);
+        let reports: Vec<_> =
+            problems.expect("tables").into_iter().map(|open| open.report).collect();
 
-    let problems =
-        Problem::scan(runner.tables(), keys::Problem::all(), usize::MAX).expect("tables");
-    let says_so = |problem: &&Problem| problem.report.message().contains("are not announced");
-    assert_eq!(problems.iter().filter(says_so).count(), 1);
-    assert_eq!(problems.len(), PROPOSED_PROBLEMS_MAX + 1);
+        let numbers = reports.iter().filter_map(|report| Some(report.run?.number));
+        let last: Vec<u64> = numbers.filter(|number| *number > 200).collect();
+        (last, reports.iter().any(|report| report.incident == Incident::TooManyAsk))
+    };
+
+    assert_eq!(play(&commands), (vec![], true));
+    assert_eq!(play("answer 1:1 ok true"), (vec![201], true));
+    assert_eq!(play("cancel 1:202"), (vec![201], true));
+    assert_eq!(play("cancel 1:2"), (vec![201, 203], true));
+
+    let subject = format!("1:3-{:08x}", stable_hash(b"ok") as u32);
+    assert_eq!(play(&format!("dismiss approval:{subject}")), (vec![201, 203, 204], false));
 }

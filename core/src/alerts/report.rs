@@ -110,7 +110,7 @@ pub enum Incident {
     Rescheduled(Timestamp, Timestamp),
     /// A machine no longer reports a job. It may have left its file, or run without being watched.
     JobGone,
-    /// A step asks for an answer, and its namespace has no room for another such problem.
+    /// Steps ask for answers, and wait until their namespace has room for more such problems.
     TooManyAsk,
 }
 

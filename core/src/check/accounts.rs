@@ -119,6 +119,7 @@ fn find_owner(table: Table, key: &[u8], value: &[u8]) -> Result<Owner, StorageFa
         K::Secret => Record(keys::Secret::parts(key)?.0.to_owned()),
         K::StartLog => Record(keys::StartLog::parts(key)?.0.to_owned()),
         K::Problem => Record(keys::Problem::parts(key)?.1.to_owned()),
+        K::Unannounced => Record(keys::Unannounced::parts(key)?.0.to_owned()),
         K::Spool => Record(decode_record::<SpoolOp>(table, key, value)?.namespace),
         K::Notice => Record(decode_record::<Notification>(table, key, value)?.namespace),
         K::CallerKeyExpiry => Record(decode_record(table, key, value)?),

@@ -499,7 +499,7 @@ impl Display for Incident {
             TooManyAsk => write!(
                 f,
                 "asks for an approval while its namespace has too many open. This request and \
-                 further ones are not announced."
+                 further ones are announced when others have ended."
             ),
             Asks { prompt, key, until, .. } => {
                 let question = shortened_to(prompt, REASON_CHARS_MAX);
@@ -591,13 +591,7 @@ impl Report {
                     "deploy the job with its schedule again, or run `schedcli dismiss missed:{job}`"
                 )
             }
-            (Incident::TooManyAsk, _) => {
-                let task = self.task.map_or("TASK".to_owned(), |task| task.to_string());
-                format!(
-                    "answer the runs that wait (`schedcli runs {task} --state pending`, also for \
-                     other jobs), and run `schedcli dismiss approval:unannounced`"
-                )
-            }
+            (Incident::TooManyAsk, _) => "answer the open requests, or cancel their runs".into(),
             (Incident::Asks { step, .. }, Some(id)) => {
                 // The name comes from a worker, and people copy this command into a shell.
                 let step = if is_plain_word(step) { step } else { "STEP" };

@@ -24,6 +24,7 @@ use crate::apply::alerts::notice::notify;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::history::lineage::dismiss_loss;
 use crate::apply::runs::children::first_failed_child;
+use crate::apply::steps::approvals::announce_next_request;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault, reject_if};
 use crate::history::ledger::MissedRange;
@@ -93,6 +94,10 @@ pub(crate) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Repl
     // An alarm has no task as its subject, so its last message must repeat what it was about.
     let ending = (!is_loss).then(|| Incident::DismissedBy(ctx.by.clone()));
     close_problem(ctx, id, ending)?;
+
+    if id.kind == ProblemKind::Approval {
+        announce_next_request(ctx, id)?;
+    }
     Ok(Reply::Done)
 }
 

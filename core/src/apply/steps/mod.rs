@@ -25,17 +25,16 @@
 //! rolls back all writes of a rejected command.
 
 pub(crate) mod answers;
+pub(crate) mod approvals;
 pub(crate) mod subtasks;
 
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
-use crate::alerts::problem::{Problem, ProblemId};
-use crate::alerts::report::{Incident, Report};
 use crate::api_method::ApiMethod;
 use crate::apply::accounts::door::no_room_error;
 use crate::apply::accounts::room::{Room, claim_room, may_store_unrepeatable_step};
-use crate::apply::alerts::problems::{close_problem, has_room_for_problem, open_problem};
 use crate::apply::runs::due::wake_run;
 use crate::apply::steps::answers::{forget_unread_answers, require_approver, take_answer};
+use crate::apply::steps::approvals::{ask_for_approval, close_approval_request};
 use crate::apply::steps::subtasks::start_subtasks;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
@@ -579,44 +578,6 @@ pub(crate) fn close_due_steps(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<R
     Ok(run)
 }
 
-/// Opens a problem for a wait that has a prompt.
-fn ask_for_approval(
-    ctx: &mut ApplyContext<'_>,
-    run: &Run,
-    step: &Step,
-) -> Result<(), StorageFault> {
-    let Some(until) = step.until else { return Ok(()) };
-    if step.prompt.is_empty() {
-        return Ok(());
-    }
-
-    let id = ProblemId::for_approval(run, &step.name);
-    if Problem::read(&ctx.staged, &id)?.is_some() {
-        return Ok(());
-    }
-    if !has_room_for_problem(ctx, &id)? {
-        return report_unannounced_approval(ctx, run);
-    }
-
-    let key = run.call_key().map(str::to_owned);
-    let incident =
-        Incident::Asks { step: step.name.clone(), prompt: step.prompt.clone(), key, until };
-    let report = Report::for_run(&ctx.staged, run, incident)?;
-    open_problem(ctx, id, |_| report)
-}
-
-/// Opens the one problem that stands for all requests for approval beyond the limit of a namespace.
-/// Nothing counts those requests, so the problem stays until it is dismissed.
-fn report_unannounced_approval(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<(), StorageFault> {
-    let id = ProblemId::for_unannounced_approvals(&run.namespace);
-    if Problem::read(&ctx.staged, &id)?.is_some() {
-        return Ok(());
-    }
-
-    let report = Report::for_task(&ctx.staged, run.id.task, Incident::TooManyAsk)?;
-    open_problem(ctx, id, |_| report)
-}
-
 /// Updates the records that depend on a run's steps or on its outcome as a subtask, after the
 /// run was written or deleted.
 pub(crate) fn track_steps(
@@ -665,20 +626,6 @@ fn note_subtask_outcome(ctx: &mut ApplyContext<'_>, old: &Run, new: Option<&Run>
 
     let subtask = Subtask { run: old.id, outcome: SubtaskOutcome::of(new) };
     ctx.subtask_changes.push((link.clone(), subtask));
-}
-
-/// Closes the problem that asks for an answer to a step, if there is one. If the step has timed out
-/// or its run has ended, nobody has answered, and the report's `by` is empty.
-fn close_approval_request(
-    ctx: &mut ApplyContext<'_>,
-    run: &Run,
-    name: &str,
-) -> Result<(), StorageFault> {
-    let Step { by, value, .. } = ctx.get(&Key::Step(run.id, name))?.unwrap_or_default();
-    let ending = Incident::Answered { run: run.id, by, is_no: value == "false" };
-
-    close_problem(ctx, &ProblemId::for_approval(run, name), ending)?;
-    Ok(())
 }
 
 /// Makes the next attempt begin a failed step again.

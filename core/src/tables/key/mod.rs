@@ -360,6 +360,8 @@ define_keys! {
     Problem(kind: u8, namespace: &'a str, subject: &'a str) in Notices = 2 => Problem;
     /// A channel, by name.
     Channel(name: &'a str) in Notices = 3 => Channel;
+    /// A request for approval that waits until its namespace has room for another such problem.
+    Unannounced(namespace: &'a str, subject: &'a str) in Notices = 4 => Problem;
 
     /// A job, by namespace and queue. Dequeued jobs are listed until they are deleted.
     Job(namespace: &'a str, queue: &'a str, task: TaskId) in Jobs = 1;
