@@ -110,6 +110,8 @@ pub(crate) struct ApplyContext<'a> {
 #[derive(PartialEq)]
 pub(crate) struct CallPlace {
     pub(crate) stage: CallStage,
+    /// Whether the call names a queue of its own.
+    pub(crate) is_routed: bool,
     /// `None` once the call needs no more work or attention.
     pub(crate) lane: Option<LanePlace>,
 }

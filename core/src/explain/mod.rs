@@ -167,9 +167,11 @@ fn explain_job(
     lines: &mut Vec<String>,
 ) -> Result<(), StorageFault> {
     let Some(job) = &status.job else { return Ok(()) };
-    let Some((_, counts)) = status.queue_counts_of_calls() else { return Ok(()) };
 
-    let [scheduled, waiting, running, failed] = counts;
+    let scheduled = job.count(&[CallStage::Scheduled]);
+    let waiting = job.count(&CallStage::WAITING);
+    let running = job.count(&[CallStage::Running]);
+    let failed = job.count(&[CallStage::Failed]);
     lines.push(format!(
         "Calls of the job: {scheduled} scheduled, {waiting} waiting, {running} running, {failed} \
          failed."

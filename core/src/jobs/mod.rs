@@ -99,6 +99,8 @@ pub struct JobStatus {
     pub releases: Vec<Release>,
     /// Number of stored calls, indexed by [`CallStage`].
     pub counts: [u64; CallStage::ALL.len()],
+    /// For each stage in [`CallStage::UNFINISHED`], the number of those calls that name a queue.
+    pub routed: [u64; CallStage::UNFINISHED.len()],
     /// For each stage in [`CallStage::ENDED`] that has calls, a time before which none of them has
     /// ended.
     pub oldest: [Option<Timestamp>; CallStage::ENDED.len()],

@@ -9,8 +9,8 @@
 //! their runs. Three things add to the counters, and no work is counted twice:
 //!
 //! - a one-shot task, while it is not due yet or after it has failed
-//! - a run that is not a call, while it waits or runs
-//! - a job, with the numbers of its calls in each stage
+//! - a run that is not a call, or a call that names its queue, while it waits or runs
+//! - a job, with the numbers of its other calls in each stage
 //!
 //! This module also decides how to isolate a run that may be killing its workers ([`Isolation`]).
 
@@ -147,13 +147,12 @@ impl Run {
 
     /// Returns the queue counter in which this run is currently counted, if any.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
-        // Calls are counted through their job, because a call in the backlog does not know its
-        // queue.
-        if self.call.is_some() {
-            return None;
-        }
-
-        let queue = self.application_queue()?;
+        // A call without a queue of its own is counted through its job, because in the backlog it
+        // does not know the job's queue.
+        let queue = match &self.call {
+            Some(call) => call.options.queue.as_deref()?,
+            None => self.application_queue()?,
+        };
         let column = match self.state {
             RunState::Finished | RunState::Failed | RunState::Terminated => return None,
             RunState::Expanded | RunState::Lost { .. } => return None,
@@ -178,7 +177,9 @@ impl TaskStatus {
             &[CallStage::Running],
             &[CallStage::Failed],
         ];
-        let counts = columns.map(|stages| job.count(stages));
+        let routed = |stage: &CallStage| job.routed.get(*stage as usize).copied().unwrap_or(0);
+        let counts =
+            columns.map(|stages| job.count(stages) - stages.iter().map(routed).sum::<u64>());
         Some((Key::Queue(&self.namespace, queue), counts))
     }
 

@@ -57,6 +57,7 @@ pub(super) fn status() -> JobStatus {
     JobStatus {
         releases: vec![release()],
         counts,
+        routed: [1, 0, 2, 3],
         oldest,
         sweeps: vec![sweep],
         known_releases,

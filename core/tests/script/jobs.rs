@@ -62,6 +62,7 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
                 },
                 options: CallOptions {
                     priority: line.number("priority").map(|priority| priority as i8),
+                    queue: text("queue"),
                     key: text("key"),
                     group_key: text("group_key"),
                     external_id: text("id"),

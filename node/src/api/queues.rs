@@ -7,6 +7,7 @@ use sched_core::StorageFault;
 use sched_core::api_method::ApiMethod;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::jobs::NAMESPACE_LABEL;
+use sched_core::run::Run;
 use sched_core::run::queue::{QueueCounts, is_application_queue};
 use sched_core::tables::{Key, Table, View, decode_record, keys};
 use sched_core::workers::session::Session;
@@ -108,7 +109,11 @@ fn queue_to_wire(
         let jobs = keys::Job::with(namespace).with(name).scan(view, JOBS_PER_QUEUE_MAX)?;
         for (job_key, _) in jobs {
             let (_, _, task) = keys::Job::parts(&job_key)?;
-            let oldest = oldest_waiting_call(view, task)?;
+            let is_here = |run: &Run| {
+                let own_queue = run.call.as_ref().and_then(|call| call.options.queue.as_deref());
+                own_queue.is_none_or(|queue| queue == name)
+            };
+            let oldest = oldest_waiting_call(view, task)?.filter(is_here);
             due_times.extend(oldest.map(|call| call.due_since().as_millis()));
         }
     }

@@ -92,7 +92,7 @@ fn place_of(run: &Run) -> Option<CallPlace> {
         due: run.scheduled_at,
         turn: call.admission.turn,
     });
-    Some(CallPlace { stage: run.call_stage()?, lane })
+    Some(CallPlace { stage: run.call_stage()?, is_routed: call.options.queue.is_some(), lane })
 }
 
 /// Has the group key of a call in the backlog admit calls, although none of them has changed.
@@ -187,6 +187,14 @@ fn count_calls(
         match &change.from {
             Some(place) => job.counts[place.stage as usize] -= 1,
             None => minute.arrived += 1,
+        }
+        for (place, step) in [(&change.from, -1), (&change.to, 1)] {
+            // The unfinished stages come first, and only they have such a counter.
+            if let Some(CallPlace { stage, is_routed: true, .. }) = place
+                && let Some(count) = job.routed.get_mut(*stage as usize)
+            {
+                *count = count.saturating_add_signed(step);
+            }
         }
         if let Some(waited_ms) = change.waited_ms {
             minute.waits.record(waited_ms.max(0).unsigned_abs());
