@@ -9,14 +9,18 @@ use sched_core::StorageFault;
 use sched_core::access::{AccessToken, ClusterKeyRecord, Namespace, Provider, Secret};
 use sched_core::calendar::SourceStatus;
 use sched_core::command::SpoolOp;
-use sched_core::ids::{RunId, SessionId, TaskId, TaskRef};
-use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MAX, PROVIDERS_MAX};
+use sched_core::ids::{DEFAULT_NAMESPACE, RunId, SessionId, TaskId, TaskRef};
+use sched_core::limits::{
+    CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, MACHINE_JOBS_MAX, NAMESPACES_MAX, PROVIDERS_MAX,
+};
 use sched_core::run::Run;
 use sched_core::tables::{
     Key, ReadyPosition, SchedulerMetadata, Table, View, decode_record, decode_run, keys,
     read_record,
 };
+use sched_core::task::watched::MACHINE_LABEL;
 use sched_core::task::{Task, TaskStatus};
+use sched_core::workers::fleet::known_workers;
 use sched_core::workers::session::{AbsentWorker, DrainedWorker, Session};
 
 /// Greater than every key: the end of a full table scan.
@@ -274,11 +278,49 @@ pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, St
 
 /// Returns the watched tasks, and the recurring commands whose schedules are in effect.
 pub(crate) fn tasks_of_machines(view: &impl View) -> Result<Vec<TaskId>, StorageFault> {
-    /// Maximum number of such tasks that the leader considers.
+    /// Maximum number of such tasks that the leader considers, beside those of known machines.
     const TASKS_MAX: usize = 100_000;
 
-    let entries = keys::LocalTask::prefix().scan(view, TASKS_MAX)?;
-    entries.iter().map(|(key, _)| Ok(keys::LocalTask::parts(key)?.0)).collect()
+    scan_tasks_of_machines(view, TASKS_MAX)
+}
+
+fn scan_tasks_of_machines(view: &impl View, limit: usize) -> Result<Vec<TaskId>, StorageFault> {
+    let mut ids = BTreeSet::new();
+    for (key, _) in keys::LocalTask::prefix().scan(view, limit)? {
+        ids.insert(keys::LocalTask::parts(&key)?.0);
+    }
+
+    // The tasks of one namespace must not hide the lines of a machine.
+    if ids.len() == limit {
+        for session in known_workers(view)?.iter().filter(|session| session.is_remembered()) {
+            ids.extend(find_watched_tasks(view, session)?);
+        }
+    }
+    Ok(ids.into_iter().collect())
+}
+
+/// Finds the watched tasks of a worker's machine by their label. It looks in the namespaces that
+/// the worker's token names, or else in the default one.
+fn find_watched_tasks(view: &impl View, session: &Session) -> Result<Vec<TaskId>, StorageFault> {
+    // A machine also has the tasks of as many jobs that are gone.
+    let limit = 2 * MACHINE_JOBS_MAX;
+    let namespaces: Vec<&str> = match session.namespaces.names() {
+        Some(names) => names.iter().map(String::as_str).collect(),
+        None => vec![DEFAULT_NAMESPACE],
+    };
+
+    let mut ids = Vec::new();
+    for namespace in namespaces {
+        let labelled = keys::Label::with(namespace).with(MACHINE_LABEL).with(&session.worker);
+        for (key, _) in labelled.scan(view, limit)? {
+            let (.., id) = keys::Label::parts(&key)?;
+            let status = read_task_status(view, id)?;
+            if status.is_some_and(|status| status.is_watched() && !status.state.is_ended()) {
+                ids.push(id);
+            }
+        }
+    }
+    Ok(ids)
 }
 
 /// Whether the jobs of the machine with this name are, or lately were, watched tasks.
@@ -325,9 +367,35 @@ pub(crate) fn decode_run_id(key: &[u8]) -> Result<RunId, StorageFault> {
 #[cfg(test)]
 mod tests {
     use sched_core::Timestamp;
+    use sched_core::command::Command;
+    use sched_core::schedule::Schedule;
     use sched_core::tables::{Change, MemTables};
+    use sched_core::task::{EncodedAction, ExecutionLocation, NextRun, Policy, TaskSpec};
+    use sched_core::workers::session::JournalPosition;
 
     use super::*;
+    use crate::testing::{TestState, session_open_command, submit_command};
+
+    #[test]
+    fn many_tasks_of_machines_do_not_hide_those_of_a_known_machine() {
+        let mut state = TestState::default();
+        for machine in ["unknown", "unknown", "unknown", "w"] {
+            let action =
+                EncodedAction { site: ExecutionLocation::Watched, ..EncodedAction::default() };
+            let mut spec = TaskSpec::new(Schedule::Manual, action);
+            spec.labels.insert(MACHINE_LABEL.to_owned(), machine.to_owned());
+            let policy = spec.resolve_policy(&Policy::default()).unwrap();
+            state.apply(0, submit_command(spec, policy, NextRun::Never));
+        }
+
+        let mut open = session_open_command();
+        if let Command::SessionOpen { position, .. } = &mut open {
+            *position = Some(JournalPosition { length: 0, head: [0; 16] });
+        }
+        state.apply(0, open);
+
+        assert_eq!(scan_tasks_of_machines(&state.tables, 2).unwrap(), [1, 2, 4].map(TaskId));
+    }
 
     #[test]
     fn oldest_ready_runs_include_those_behind_a_higher_priority() {
