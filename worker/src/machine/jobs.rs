@@ -29,8 +29,8 @@ const TIMER_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of the jobs in a list. The rest of the list is left for faults.
 const JOBS_BYTES_MAX: usize = MACHINE_LIST_BYTES_MAX / 4 * 3;
 
-/// Services that end with 0 although the jobs that they start have failed.
-const SERVICES_THAT_HIDE_FAILURES: [&str; 1] = ["anacron.service"];
+/// This service ends with 0 although the jobs that it starts have failed.
+const ANACRON_SERVICE: &str = "anacron.service";
 
 /// Keeps `jobs` up to date. It stays `None` until all of them are known, because the leader takes
 /// each job that a list lacks for gone.
@@ -197,7 +197,7 @@ fn timer_to_job(timer: &Timer) -> pb::MachineJob {
     let action = WatchedAction {
         id: timer.id.to_string(),
         command: format!("systemctl start {}", timer.service),
-        hides_exit_code: SERVICES_THAT_HIDE_FAILURES.contains(&timer.service.as_str()),
+        hides_exit_code: timer.service == ANACRON_SERVICE,
         ..WatchedAction::default()
     };
     pb::MachineJob {

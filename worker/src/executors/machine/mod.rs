@@ -49,6 +49,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a run waits for the report of a start that the machine has made by itself.
 const REPORT_SNOOZE_MS: u64 = 10_000;
 
+/// Size of the output of anacron that is searched for failed jobs. It mails that of the jobs.
+const ANACRON_OUTPUT_BYTES: u64 = 64 * 1024;
+
 /// Size of the output in the preview of a result. It is as much as an alert shows.
 const PREVIEW_OUTPUT_BYTES: u64 = 1000;
 
@@ -128,10 +131,12 @@ impl MachineExecutor {
             (end, _) => self.judge(name.line, &record, read_ending(&file, &record, end)).await,
         };
 
-        // The verdict of a line already considers its command, but that of a service does not.
-        let is_service = record.service_result.is_some();
-        if is_service && action.hides_exit_code && outcome.verdict == Some(Verdict::Success) {
-            outcome.verdict = Some(Verdict::Unverified { has_printed: false });
+        // Only one service hides the exit codes of its jobs.
+        let is_anacron = record.service_result.is_some() && action.hides_exit_code;
+        if is_anacron && outcome.verdict == Some(Verdict::Success) {
+            let reading = spawn_blocking(move || read_output_tail(&file, ANACRON_OUTPUT_BYTES));
+            let output = reading.await.unwrap_or_default();
+            outcome = verdict::judge_anacron(&String::from_utf8_lossy(&output));
         }
 
         let ended_at = ended_at.map(|at| start_time(&record).to_wall_clock_time(at));
@@ -235,13 +240,7 @@ impl MachineExecutor {
             }
         };
 
-        let mut output_tail = Vec::new();
-        let mut offset = file.output_bytes().saturating_sub(PREVIEW_OUTPUT_BYTES);
-        while let Ok(Some((from, chunk))) = file.read_output_chunk(offset) {
-            offset = from + chunk.len() as u64;
-            output_tail.extend(chunk);
-        }
-
+        let output_tail = read_output_tail(&file, PREVIEW_OUTPUT_BYTES);
         let started = start_time(&record);
         let ended_at = started.to_wall_clock_time(ended_at);
         let result = RunResult::new(outcome.verdict?, started.wall, ended_at);
@@ -256,6 +255,17 @@ impl MachineExecutor {
         // A file that stays is reported once more, and the cluster recognizes that.
         let _ = tokio::fs::remove_file(name.path(&self.paths)).await;
     }
+}
+
+/// Returns the last bytes of a start's output. This blocks.
+fn read_output_tail(file: &AttemptFile, bytes_max: u64) -> Vec<u8> {
+    let mut tail = Vec::new();
+    let mut offset = file.output_bytes().saturating_sub(bytes_max);
+    while let Ok(Some((from, chunk))) = file.read_output_chunk(offset) {
+        offset = from + chunk.len() as u64;
+        tail.extend(chunk);
+    }
+    tail
 }
 
 fn read_ending(file: &AttemptFile, record: &StartRecord, end: ProcessEnd) -> Ending {

@@ -17,7 +17,8 @@
 //! The code 0 is a success, unless the line hides the code of its work, or a test of a file has
 //! skipped that work.
 //!
-//! The third exception ends for good once the line has ended with 0 three times in a row.
+//! The third exception holds from the second such end on, so that the first one sends an alert. It
+//! ends for good once the line has ended with 0 three times in a row.
 //!
 //! A lock that another program has held for an hour is a failure, because the line does no work.
 //!
@@ -159,10 +160,9 @@ fn judge_status(
     }
 
     if !ending.has_output
-        && let Some(excuse) = excuse_silent_code(&record.command, code, habit)
+        && let Some(outcome) = judge_silent_code(&record.command, code, habit)
     {
-        return terminated(format!("ended silently with exit code {code}, {excuse}"))
-            .with_code(code);
+        return outcome.with_code(code);
     }
     Outcome::failure(format!("exit code {code}")).with_code(code)
 }
@@ -178,13 +178,14 @@ fn judge_code_zero(record: &StartRecord, ending: &Ending) -> Verdict {
     }
 }
 
-/// Returns why a healthy line may end with this code and without output, if it may.
-fn excuse_silent_code(command: &str, code: i32, habit: &mut Habit) -> Option<&'static str> {
+/// Returns the outcome of a start without output, if a healthy line may end with this code.
+fn judge_silent_code(command: &str, code: i32, habit: &mut Habit) -> Option<Outcome> {
     const ANSWER_NO: &str = "as it does when its test says no";
+    let excused = |why: &str| terminated(format!("ended silently with exit code {code}, {why}"));
 
     let may_be_answer = shell::may_answer_no(command, code);
     if may_be_answer && !shell::rarely_answers_no(command) {
-        return Some(ANSWER_NO);
+        return Some(excused(ANSWER_NO));
     }
 
     // A file that was always there is still there, or its absence is news too.
@@ -196,11 +197,39 @@ fn excuse_silent_code(command: &str, code: i32, habit: &mut Habit) -> Option<&'s
         return None;
     }
 
-    if !habit.has_ended_with_zero {
-        habit.usual_codes.insert(code);
+    let is_new = !habit.has_ended_with_zero && habit.usual_codes.insert(code);
+    if !habit.usual_codes.contains(&code) {
+        return None;
     }
-    let excuse = if may_be_answer { ANSWER_NO } else { "as it has done from the beginning" };
-    habit.usual_codes.contains(&code).then_some(excuse)
+
+    Some(if may_be_answer {
+        excused(ANSWER_NO)
+    } else if is_new {
+        // Nothing tells a healthy habit from a script that was broken before it was watched.
+        Outcome::failure(format!(
+            "exit code {code}, without output, before any success; further such ends send no alert"
+        ))
+    } else {
+        excused("as it has done from the beginning")
+    })
+}
+
+/// Returns the outcome of anacron's service, which has succeeded. Anacron 2.3 ends with 0 whatever
+/// its jobs do, but logs each job that has failed.
+pub(super) fn judge_anacron(output: &str) -> Outcome {
+    const FAILED_ENDS: [&str; 3] = ["(exit status: ", "due to signal ", "abnormally"];
+
+    for line in output.lines() {
+        let Some((_, report)) = line.split_once("Job `") else { continue };
+        let Some((job, end)) = report.split_once("' terminated ") else { continue };
+
+        if FAILED_ENDS.iter().any(|failed_end| end.starts_with(failed_end)) {
+            return Outcome::failure(format!("anacron's job {job} has terminated {end}"));
+        }
+    }
+
+    // The jobs that it has not started today may still be broken.
+    Outcome::new(Verdict::Unverified { has_printed: false }).with_code(0)
 }
 
 /// Returns the outcome of a timer's service, for which systemd's verdict counts.
@@ -270,13 +299,13 @@ mod tests {
             ("backup &>/dev/null", &[0], &["unverified"]),
             (
                 "timeout 50 poll",
-                &[124, 0, 124, 3],
-                &["unverified", "success", "unverified", "failure"],
+                &[124, 124, 0, 124, 3],
+                &["failure", "unverified", "success", "unverified", "failure"],
             ),
             (
                 "repaired",
                 &[1, 0, 0, 0, 1],
-                &["unverified", "success", "success", "success", "failure"],
+                &["failure", "success", "success", "success", "failure"],
             ),
             (
                 "test -e flag && a",
@@ -341,6 +370,21 @@ mod tests {
             let ending = Ending { end, findings: 0, has_output: false, has_rebooted };
             let outcome = judge(&StartRecord::default(), ending, &mut Habit::default());
             assert_eq!(matches!(outcome.verdict, Some(Verdict::Failure { .. })), is_failure);
+        }
+    }
+
+    /// The lines are those of anacron 2.3-36.
+    #[test]
+    fn anacron_fails_if_it_logs_a_failed_job() {
+        for (line, is_failure) in [
+            ("Job `cron.daily' terminated", false),
+            ("Job `cron.daily' terminated (mailing output)", false),
+            ("Job `cron.daily' terminated (exit status: 1) (mailing output)", true),
+            ("Job `cron.daily' terminated due to signal 9", true),
+        ] {
+            let output = format!("Job `cron.daily' started\n{line}\nNormal exit (1 job run)\n");
+            let verdict = judge_anacron(&output).verdict;
+            assert_eq!(matches!(verdict, Some(Verdict::Failure { .. })), is_failure, "{line}");
         }
     }
 }
