@@ -179,7 +179,7 @@ fn leads_to_failing_exit(steps: &[Step]) -> bool {
     false
 }
 
-/// A test of a file that can keep a line from its work, and then lets the line end with 0.
+/// A test of a file that can keep a line from its work, without that being an error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Guard {
     /// The operator of `test`: `-d`, `-e`, `-f` or `-x`.
@@ -190,11 +190,13 @@ pub struct Guard {
     pub skips_if: bool,
 }
 
-/// Returns the guards of a line that has one step of work. There are three forms:
+/// Returns the guards of a line that has one step of work. There are four forms:
 ///
 /// - `test -x other || work`, as in Debian's lines for `cron.daily`,
-/// - `test -x work || exit 0; work`, and
-/// - `if [ -x work ]; then work; fi`.
+/// - `test -x work || exit 0; work`,
+/// - `if [ -x work ]; then work; fi`, and
+/// - `[ ! -f flag ] && work`, which ends with 1 while the flag is there. Without the `!`, the line
+///   needs its file, and the absence of that is an error.
 pub fn find_guards(line: &str) -> Vec<Guard> {
     let steps = split_commands(line);
     let mut work_positions =
@@ -220,11 +222,27 @@ fn read_guard(steps: &[Step]) -> Option<Guard> {
     let [test, rest @ ..] = steps else { return None };
     let next = rest.first()?;
 
+    let words: Vec<&str> = test.words.iter().map(String::as_str).collect();
+    let (has_negation, operator, path) = match words[..] {
+        ["test", operator, path] | ["[", operator, path, "]"] => (false, operator, path),
+        ["test", "!", operator, path] | ["[", "!", operator, path, "]"] => (true, operator, path),
+        _ => return None,
+    };
+    let is_negated = has_negation ^ test.has_keyword(&["!"]);
+
+    let is_fixed = path.starts_with('/') && !path.contains(['$', '*', '?']);
+    if !is_fixed || !["-d", "-e", "-f", "-x"].contains(&operator) {
+        return None;
+    }
+
     let leaves_branch = |step: &Step| step.has_keyword(&["else", "elif"]) || step.runs(&["fi"]);
+    let (_work, before_work) = steps.split_last()?;
     let skips_if_true = if test.has_keyword(&["if"]) {
         if !next.has_keyword(&["then"]) || rest.iter().any(leaves_branch) {
             return None;
         }
+        false
+    } else if is_negated && before_work.iter().all(|step| step.operator == Operator::And) {
         false
     } else if test.operator != Operator::Or {
         return None;
@@ -236,19 +254,7 @@ fn read_guard(steps: &[Step]) -> Option<Guard> {
         return None;
     };
 
-    let words: Vec<&str> = test.words.iter().map(String::as_str).collect();
-    let (is_negated, operator, path) = match words[..] {
-        ["test", operator, path] | ["[", operator, path, "]"] => (false, operator, path),
-        ["test", "!", operator, path] | ["[", "!", operator, path, "]"] => (true, operator, path),
-        _ => return None,
-    };
-
-    let is_fixed = path.starts_with('/') && !path.contains(['$', '*', '?']);
-    if !is_fixed || !["-d", "-e", "-f", "-x"].contains(&operator) {
-        return None;
-    }
-
-    let skips_if = skips_if_true ^ is_negated ^ test.has_keyword(&["!"]);
+    let skips_if = skips_if_true ^ is_negated;
     Some(Guard { operator: operator.to_owned(), path: path.to_owned(), skips_if })
 }
 
@@ -273,6 +279,10 @@ mod tests {
             ("test -d /srv || mkdir /srv; /work", None),
             ("test -e $FLAG || /work", None),
             ("test -x /work && /work", None),
+            ("[ ! -f /maintenance ] && /work", Some(true)),
+            ("! test -e /maintenance && cd /srv && ./work", Some(true)),
+            ("[ ! -f /maintenance ] && echo starting; /work", None),
+            ("[ ! -f /done ] && echo missing || /work", None),
         ] {
             let answers: Vec<bool> = find_guards(line).iter().map(|guard| guard.skips_if).collect();
             assert_eq!(answers, Vec::from_iter(expected), "{line}");

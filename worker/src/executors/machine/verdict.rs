@@ -15,7 +15,7 @@
 //! line is back to its usual end.
 //!
 //! The code 0 is a success, unless the line hides the code of its work, or a test of a file has
-//! skipped that work.
+//! skipped that work. A line that a flag file has switched off ends with 1, and does not fail.
 //!
 //! The third exception holds from the second such end on, so that the first one sends an alert. It
 //! ends for good once the line has ended with 0 three times in a row.
@@ -133,7 +133,8 @@ fn judge_status(
     }
 
     let code = shell_exit_code(status);
-    if code == 0 && ending.findings & WORK_WAS_SKIPPED != 0 {
+    let is_end_of_test = code == 0 || (code == 1 && !ending.has_output);
+    if is_end_of_test && ending.findings & WORK_WAS_SKIPPED != 0 {
         return terminated("had nothing to do: its test of a file has skipped the work")
             .with_code(code);
     }
@@ -386,5 +387,18 @@ mod tests {
             let verdict = judge_anacron(&output).verdict;
             assert_eq!(matches!(verdict, Some(Verdict::Failure { .. })), is_failure, "{line}");
         }
+    }
+
+    #[test]
+    fn line_that_a_flag_file_has_switched_off_does_not_fail() {
+        let command = "[ ! -f /maintenance ] && work".to_owned();
+        let record = StartRecord { command, ..StartRecord::default() };
+        let end = ProcessEnd::Exited(ExitStatus::from_raw(1 << 8));
+        let ending =
+            Ending { end, findings: WORK_WAS_SKIPPED, has_output: false, has_rebooted: false };
+        let mut habit = Habit { has_ended_with_zero: true, ..Habit::default() };
+
+        let verdict = judge(&record, ending, &mut habit).verdict;
+        assert!(matches!(verdict, Some(Verdict::Terminated { .. })), "{verdict:?}");
     }
 }
