@@ -102,7 +102,7 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
             next::print_next_occurrences(global.output, &next, &Calendars::default())
         }
         Verb::Import(args) if !args.apply && !args.prune => import::show_plan(&global, &args),
-        Verb::Cron(verb) => cron::execute(verb),
+        Verb::Cron(verb) => cron::execute(global.output, verb),
         Verb::Completions { shell } => print_completions(shell),
         Verb::Export(export) if export.schema => {
             let schema = sched_document::file_schema();
@@ -383,7 +383,7 @@ async fn execute_on_cluster(
         Verb::Next(next) => next::next_with_cluster_calendars(cluster, &next).await,
         Verb::Export(export) => export::export(cluster, &export).await,
         Verb::Import(args) => import::apply(cluster, &args).await,
-        Verb::Cron(verb) => cron::execute(verb),
+        Verb::Cron(verb) => cron::execute(cluster.global.output, verb),
         Verb::Token(verb) => tokens::run_token_command(cluster, &verb).await,
         Verb::Sso(verb) => sso::run_sso_command(cluster, &verb).await,
         Verb::Namespace(verb) => namespaces::run_namespace_command(cluster, &verb).await,

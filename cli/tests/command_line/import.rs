@@ -1,5 +1,10 @@
 //! `import` and `next --from`: the plan, the documents, and what is refused.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+
+use nix::unistd::{Uid, User};
+
 use crate::support::{
     Endpoints as _, assert_contains_all, assert_fails_without_cluster, command, run_at, run_ok,
     run_to_completion, run_with_input, run_without_cluster, start_node,
@@ -177,4 +182,23 @@ async fn plan_marks_a_pipe_that_hides_failures() {
         let plan = import("--user ann", crontab.as_bytes()).await.expect_success();
         assert_eq!(plan.contains("pipefail"), is_marked, "{plan}");
     }
+}
+
+#[tokio::test]
+async fn cron_status_lists_the_lines_for_programs() {
+    let machine = tempfile::tempdir().expect("a folder");
+    let user = User::from_uid(Uid::effective()).expect("readable").expect("an account");
+    let spool = machine.path().join("var/spool/cron/crontabs");
+    let crontab = spool.join(user.name);
+    std::fs::create_dir_all(spool).expect("writable");
+    std::fs::write(&crontab, "@daily backup\n").expect("writable");
+    std::fs::set_permissions(crontab, Permissions::from_mode(0o600)).expect("writable");
+
+    let mut status = command("127.0.0.1:1", "cron status -o json");
+    status.env("SCHED_CRON_ROOT", machine.path());
+    let report = run_to_completion(status, b"").await.json();
+
+    assert_eq!(report["state"], "off");
+    assert_eq!(report["lines"][0]["command"], "backup");
+    assert_eq!(report["lines"][0]["task"], serde_json::Value::Null);
 }

@@ -4,6 +4,7 @@
 //! the machine's worker notices the link, and publishes the jobs with its own token.
 
 mod alone;
+mod report;
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -13,12 +14,12 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 pub(super) use alone::LocalRequest;
-use sched_cron::{CronState, Inventory, Options, Overrides, Paths, TaskNames};
+use report::print_report;
+use sched_cron::{CronState, Options, Overrides, Paths, TaskNames};
 
-use crate::args::CronVerb;
+use crate::args::{CronVerb, Format};
 use crate::error::CliError;
 use crate::output;
-use crate::table::Table;
 use crate::view::time::now;
 
 const SERVICE: &str = "cron.service";
@@ -36,14 +37,14 @@ const MINUTE_MS: i64 = 60_000;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) fn execute(verb: CronVerb) -> Result<(), CliError> {
+pub(super) fn execute(format: Format, verb: CronVerb) -> Result<(), CliError> {
     let paths = Paths::of_machine();
     check_rights(&paths)?;
 
     match verb {
-        CronVerb::On => switch_on(&paths),
-        CronVerb::Off => switch_off(&paths),
-        CronVerb::Status => check_status(&paths),
+        CronVerb::On => switch_on(format, &paths),
+        CronVerb::Off => switch_off(format, &paths),
+        CronVerb::Status => check_status(format, &paths),
     }
 }
 
@@ -56,7 +57,7 @@ fn check_rights(paths: &Paths) -> Result<(), CliError> {
     Ok(())
 }
 
-fn switch_on(paths: &Paths) -> Result<(), CliError> {
+fn switch_on(format: Format, paths: &Paths) -> Result<(), CliError> {
     check_machine(paths)?;
 
     if paths.cron_state() != CronState::StandIn {
@@ -83,9 +84,9 @@ fn switch_on(paths: &Paths) -> Result<(), CliError> {
         sched_cron::inspect(paths).lines.iter().all(|line| names.0.contains_key(&line.id))
     };
     let is_published = wait_until(has_all_tasks);
-    print_lines(paths)?;
+    print_report(format, paths)?;
     match describe_state(paths) {
-        Ok(text) => output::print_text(&format!("{text}\n"))?,
+        Ok(text) => print_summary(format, text)?,
         // The switch has worked, and a machine may get its worker later.
         Err(text) => output::print_warning(text),
     }
@@ -130,7 +131,7 @@ fn check_machine(paths: &Paths) -> Result<(), CliError> {
     }
 }
 
-fn switch_off(paths: &Paths) -> Result<(), CliError> {
+fn switch_off(format: Format, paths: &Paths) -> Result<(), CliError> {
     let paused = find_paused_tasks(paths);
     let is_worker_running = is_worker_running();
 
@@ -155,7 +156,10 @@ fn switch_off(paths: &Paths) -> Result<(), CliError> {
         let names = paused.join(", ");
         output::print_warning(&format!("cron knows no pause, and starts these again: {names}"));
     }
-    output::print_text("The real cron starts this machine's jobs.\n")
+    if !format.is_human_readable() {
+        print_report(format, paths)?;
+    }
+    print_summary(format, "The real cron starts this machine's jobs.")
 }
 
 /// Changes the drop-in, and restarts cron if it runs, so that no minute is lost or started twice.
@@ -202,40 +206,18 @@ fn find_paused_tasks(paths: &Paths) -> Vec<String> {
     paused.map(|(_, name)| name).collect()
 }
 
-fn check_status(paths: &Paths) -> Result<(), CliError> {
-    print_lines(paths)?;
+fn check_status(format: Format, paths: &Paths) -> Result<(), CliError> {
+    print_report(format, paths)?;
     let text = describe_state(paths).map_err(|text| CliError::Failed(text.to_owned()))?;
-    output::print_text(&format!("{text}\n"))
+    print_summary(format, text)
 }
 
-fn print_lines(paths: &Paths) -> Result<(), CliError> {
-    let Inventory { lines, faults, .. } = sched_cron::inspect(paths);
-    let names = TaskNames::read(paths).unwrap_or_default();
-    let overrides = Overrides::read(paths).unwrap_or_default();
-
-    let mut table = Table::new(&["TASK", "LINE", "USER", "SCHEDULE", "COMMAND"]);
-    for line in &lines {
-        let mut task = names.0.get(&line.id).map_or("-", String::as_str).to_owned();
-        if overrides.of(line.id).is_paused(now().as_millis()) {
-            task.push_str(" (paused)");
-        }
-
-        let place = format!("{}:{}", line.file, line.number);
-        table.add_row([
-            task,
-            place,
-            line.user.clone(),
-            line.schedule.clone(),
-            line.command.clone(),
-        ]);
+/// Prints a sentence for people. Programs read the state in the report.
+fn print_summary(format: Format, text: &str) -> Result<(), CliError> {
+    if !format.is_human_readable() {
+        return Ok(());
     }
-
-    output::print_text(&format!("{}\n", table.render()))?;
-
-    for fault in faults {
-        output::print_warning(&format!("cron ignores all of {fault}"));
-    }
-    Ok(())
+    output::print_text(&format!("{text}\n"))
 }
 
 /// Says who starts the lines. It is an error if they are meant to be watched, and are not.
