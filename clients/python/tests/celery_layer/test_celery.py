@@ -1,6 +1,7 @@
 """What a Celery application gains on sched, what is refused, and the way there."""
 
 import os
+import re
 import subprocess
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -226,6 +227,16 @@ def test_a_topic_exchange_routes_a_task_and_its_retry(site: Site) -> None:
     with site.worker("-Q", "celery,feeds"):
         notes = site.wait_for_notes("log", 2)
     assert notes == [[retries, "feed.import", 0] for retries in range(2)]
+
+
+def test_only_the_last_of_several_retries_is_a_warning(site: Site) -> None:
+    with site.worker():
+        result = site.task("retrying", "log").delay()
+        eventually("it has failed", result.ready)
+        eventually("the worker says so", lambda: "failed: Max" in site.output())
+
+    levels = re.findall(r"(\w+) retrying \(run \S+\) failed", site.output())
+    assert levels == ["INFO", "INFO", "INFO", "WARNING"], site.output()
 
 
 def test_beat_schedule_needs_no_beat(site: Site, client: Client) -> None:

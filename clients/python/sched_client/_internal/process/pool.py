@@ -959,6 +959,11 @@ def _choose_outcome(verdict: Outcome | None, job_outcome: Outcome) -> Outcome:
 
 def _log_outcome(attempt: Attempt, outcome: Outcome) -> None:
     kind = outcome["outcome"]
-    level = logging.WARNING if kind in ("failed", "unfit") else logging.INFO
+
+    # A job that has chosen the time and the data of its next try is on its usual way.
+    is_planned_retry = "delay" in outcome and "result" in outcome
+    is_trouble = kind in ("failed", "unfit") and not is_planned_retry
+
+    level = logging.WARNING if is_trouble else logging.INFO
     name = attempt.job or attempt.assignment.get("name")
     log.log(level, "%s (run %s) %s: %s", name, attempt.run, kind, outcome["reason"])
