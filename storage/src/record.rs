@@ -58,12 +58,12 @@ mod tests {
     #[test]
     fn record_encoding_is_stable() {
         let identity = Identity { format: 3, node: NodeId(9), cluster: Some([7; 16]) };
-        let golden = "25140309010707070707070707070707070707070782483f06";
+        let golden = "2515030901070707070707070707070707070707073fbf7c31";
         assert_eq!(hex(&encode(Kind::Identity, &identity)), golden);
         let applied = AppliedState {
             last: Some(LogPosition { term: 7, node: 0, index: 42 }),
             membership: vec![1, 2],
         };
-        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23140107002a020102e9f68c20");
+        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23150107002a020102ce8bb069");
     }
 }

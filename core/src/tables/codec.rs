@@ -199,7 +199,7 @@ impl Kind {
 }
 
 /// Format version of the records that nodes store.
-pub const VERSION: u8 = 20;
+pub const VERSION: u8 = 21;
 
 /// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still
 /// read their journals after the nodes' format changes.

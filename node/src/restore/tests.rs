@@ -215,14 +215,14 @@ fn backup_header_encoding_is_stable() {
             .collect::<String>()
     };
 
-    let golden = "281405312e302e3001fd00a0b8304603000002616200d8a13462";
+    let golden = "281505312e302e3001fd00a0b830460300000261620035dc3e6f";
     assert_eq!(hex(&head(StoredKeys::None)), golden);
-    let golden = "281405312e302e3001fd00a0b8304603000002616201020102da58f564";
+    let golden = "281505312e302e3001fd00a0b8304603000002616201020102549abade";
     assert_eq!(hex(&head(StoredKeys::Plain(vec![1, 2]))), golden);
 
     // "canary", encrypted with the passphrase.
-    let golden = "281405312e302e3001fd00a0b8304603000002616202fcc02709000707070707070707070707070\
-                  707070716307b69f78721c978e07509d2a958ff37aff2162727f10a9dd3c1";
+    let golden = "281505312e302e3001fd00a0b8304603000002616202fcc02709000707070707070707070707070\
+                  707070716307b69f78721c978e07509d2a958ff37aff2162727f112e39c20";
     let digit = |at: usize| u8::from_str_radix(&golden[at..at + 2], 16).unwrap();
     let bytes: Vec<u8> = (0..golden.len()).step_by(2).map(digit).collect();
     let read: BackupHeader = codec::decode(Kind::Backup, &bytes).unwrap();

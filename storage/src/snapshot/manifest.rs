@@ -213,8 +213,8 @@ mod tests {
             applied: AppliedState { last: Some(position), membership: vec![1, 2] },
             files: vec![file],
         };
-        let golden = "24140734322d372d61620107002a020102010a3030303031322e737374fb2c0109090909090\
-                      90909090909090909090909090909090909090909090909090909853df5e2";
+        let golden = "24150734322d372d61620107002a020102010a3030303031322e737374fb2c0109090909090\
+                      90909090909090909090909090909090909090909090909090909c09f1366";
         assert_eq!(sched_core::text::hex(&manifest.encode()), golden);
     }
 

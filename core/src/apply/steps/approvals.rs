@@ -1,14 +1,15 @@
 //! Announces the waits that have a prompt, as problems of the kind `Approval`.
 //!
 //! A namespace has a limited number of these problems. A further request is stored as
-//! *unannounced*, and takes the place of the next one that closes. While there are such requests,
-//! one more problem says so.
+//! *unannounced*, and takes the place of the next one that closes, in the order of the run ids.
+//! While there are such requests, one more problem says so.
 
 use crate::alerts::problem::{Problem, ProblemId};
 use crate::alerts::report::{Incident, Report};
 use crate::apply::alerts::problems::{close_problem, has_room_for_problem, open_problem};
 use crate::apply::ctx::ApplyContext;
 use crate::error::StorageFault;
+use crate::ids::RunId;
 use crate::run::Run;
 use crate::run::steps::Step;
 use crate::tables::{Key, keys};
@@ -25,7 +26,7 @@ pub(super) fn ask_for_approval(
     }
 
     let id = ProblemId::for_approval(run, &step.name);
-    let is_unannounced = ctx.get::<Problem>(&unannounced_key(&id))?.is_some();
+    let is_unannounced = ctx.get::<Problem>(&unannounced_key(run.id, &id))?.is_some();
     if is_unannounced || Problem::read(&ctx.staged, &id)?.is_some() {
         return Ok(());
     }
@@ -45,7 +46,7 @@ pub(super) fn ask_for_approval(
     }
 
     let request = Problem::new(id.clone(), report, ctx.now());
-    ctx.insert_charged(&id.namespace, &unannounced_key(&id), &request);
+    ctx.insert_charged(&id.namespace, &unannounced_key(run.id, &id), &request);
     Ok(())
 }
 
@@ -57,8 +58,8 @@ pub(super) fn close_approval_request(
     name: &str,
 ) -> Result<(), StorageFault> {
     let id = ProblemId::for_approval(run, name);
-    if ctx.get::<Problem>(&unannounced_key(&id))?.is_some() {
-        return delete_unannounced(ctx, &id);
+    if ctx.get::<Problem>(&unannounced_key(run.id, &id))?.is_some() {
+        return delete_unannounced(ctx, run.id, &id);
     }
     if Problem::read(&ctx.staged, &id)?.is_none() {
         return Ok(());
@@ -82,13 +83,16 @@ pub(crate) fn announce_next_request(
     let Some(Problem { id, report, .. }) = first_unannounced(ctx, &closed.namespace)? else {
         return Ok(());
     };
+    let Some(run) = report.run else {
+        return Err(StorageFault::Inconsistent(format!("the request {id} has no run")));
+    };
 
-    delete_unannounced(ctx, &id)?;
+    delete_unannounced(ctx, run, &id)?;
     open_problem(ctx, id, |_| report)
 }
 
-fn unannounced_key(id: &ProblemId) -> Key<'_> {
-    Key::Unannounced(&id.namespace, &id.subject)
+fn unannounced_key(run: RunId, id: &ProblemId) -> Key<'_> {
+    Key::Unannounced(&id.namespace, run, &id.subject)
 }
 
 fn first_unannounced(
@@ -99,8 +103,12 @@ fn first_unannounced(
 }
 
 /// Deletes an unannounced request. With the last one, the problem that stands for them closes.
-fn delete_unannounced(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<(), StorageFault> {
-    ctx.delete_charged(&id.namespace, &unannounced_key(id))?;
+fn delete_unannounced(
+    ctx: &mut ApplyContext<'_>,
+    run: RunId,
+    id: &ProblemId,
+) -> Result<(), StorageFault> {
+    ctx.delete_charged(&id.namespace, &unannounced_key(run, id))?;
 
     if first_unannounced(ctx, &id.namespace)?.is_none() {
         close_problem(ctx, &ProblemId::for_unannounced_approvals(&id.namespace), None)?;

@@ -361,7 +361,7 @@ define_keys! {
     /// A channel, by name.
     Channel(name: &'a str) in Notices = 3 => Channel;
     /// A request for approval that waits until its namespace has room for another such problem.
-    Unannounced(namespace: &'a str, subject: &'a str) in Notices = 4 => Problem;
+    Unannounced(namespace: &'a str, run: RunId, subject: &'a str) in Notices = 4 => Problem;
 
     /// A job, by namespace and queue. Dequeued jobs are listed until they are deleted.
     Job(namespace: &'a str, queue: &'a str, task: TaskId) in Jobs = 1;
