@@ -13,7 +13,8 @@ use std::path::PathBuf;
 use sched_core::alerts::problem::Problem;
 use sched_core::alerts::report::Incident;
 use sched_core::hash::stable_hash;
-use sched_core::limits::PROPOSED_PROBLEMS_MAX;
+use sched_core::jobs::validate_external_id;
+use sched_core::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
 use sched_core::tables::keys;
 
 #[test]
@@ -78,4 +79,32 @@ fn approvals_beyond_the_limit_are_announced_when_there_is_room() {
 
     let subject = format!("1:3-{:08x}", stable_hash(b"ok") as u32);
     assert_eq!(play(&format!("dismiss approval:{subject}")), (vec![201, 203, 204], false));
+}
+
+/// This script is too long to be read as a file.
+#[test]
+fn many_calls_that_the_failure_job_must_read_do_not_stop_retention() {
+    let unread = ITEMS_PER_COMMAND_MAX;
+    let last = unread + 1;
+    let mut commands =
+        "submit s.a job manual queue=q\nsubmit s.on_failure job manual queue=q\n".to_owned();
+    commands += "publish s.a v1\npublish s.on_failure v1\n";
+    for number in 1..=unread {
+        commands += &format!("call s.a id=x{number}\ncancel 1:{number}\n");
+    }
+    commands += &format!("call s.a\ncancel 1:{last}\n");
+
+    let mut runner = script::ScriptRunner::new();
+    runner.run(&commands);
+    let batch = format!("delete-calls 1 count={last}\n");
+    let output = runner.run(&format!("{batch}{batch}at 200000\n{batch}{batch}"));
+
+    let replies: Vec<&str> = output.lines().filter(|line| line.contains("count")).collect();
+    assert_eq!(replies, ["ok count 0 []", "ok count 0 []", "ok count 0 []", "ok count 1 []"]);
+}
+
+#[test]
+fn no_caller_may_use_the_external_id_of_a_failure_call() {
+    assert!(validate_external_id("on_failure:7:3").is_err());
+    assert!(validate_external_id("on_failure").is_ok());
 }

@@ -13,7 +13,9 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::lanes::LaneColumn;
-use super::{CallFilter, CallPosition, CallStage, JobMinute, Joins, NewCall, ReleaseId};
+use super::{
+    CallFilter, CallPosition, CallStage, JobMinute, Joins, NewCall, ReleaseId, validate_external_id,
+};
 use crate::error::{Rejection, StorageFault, reject_if};
 use crate::history::minute::start_of_minute;
 use crate::ids::{RunId, TaskId};
@@ -129,17 +131,16 @@ impl NewCall {
     /// The error names the invalid field, and says what is accepted.
     pub fn validate(&self) -> Result<(), Rejection> {
         let options = &self.options;
-        let optional_names = [
-            ("key", &options.key),
-            ("group_key", &options.group_key),
-            ("external_id", &options.external_id),
-            ("queue", &options.queue),
-        ];
+        let optional_names =
+            [("key", &options.key), ("group_key", &options.group_key), ("queue", &options.queue)];
         validate_name("job", &self.job)?;
         for (field, name) in optional_names {
             if let Some(name) = name {
                 validate_name(field, name)?;
             }
+        }
+        if let Some(id) = &options.external_id {
+            validate_external_id(id)?;
         }
 
         validate_duration("max_wait", self.wait_ms_max.unwrap_or(0))?;

@@ -12,7 +12,8 @@
 //!
 //! **The application is told.** It may define a job with the name [`FAILURE_JOB`].
 //! [`note_failure_of_job`] collects the failed runs, and [`call_failure_job`] later creates a call
-//! of that job for each of them. Nothing deletes such a run while it [`awaits_failure_job`].
+//! of that job for each of them. While a run [`awaits_failure_job`], it is deleted only with
+//! its task, after that was dequeued.
 
 use crate::alerts::problem::ProblemId;
 use crate::alerts::report::{Incident, Report, RunSummary};
@@ -21,9 +22,9 @@ use crate::apply::ctx::ApplyContext;
 use crate::apply::jobs::enqueue::add_call;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
-use crate::ids::{RunId, TaskId};
+use crate::ids::TaskId;
 use crate::jobs::calls::{FailureCause, calls_with_external_id};
-use crate::jobs::{CallOptions, FAILURE_JOB, NewCall, ReleaseId};
+use crate::jobs::{CallOptions, FAILURE_JOB, NewCall, ReleaseId, failure_call_id};
 use crate::limits::FAILURE_CAUSES_MAX;
 use crate::run::reason::{RunReason, StopReason};
 use crate::run::{Creator, Run, RunState, add_starter};
@@ -175,11 +176,6 @@ pub(super) fn call_failure_job(
     let mut status = old.clone();
     add_call(ctx, task, &mut status, &call, creator)?;
     ctx.update_status(task, &old, &status)
-}
-
-/// Returns the external id of the calls that tell the [`FAILURE_JOB`] of a run.
-fn failure_call_id(run: RunId) -> String {
-    format!("{FAILURE_JOB}:{run}")
 }
 
 /// Whether the [`FAILURE_JOB`] has yet to read a run. Its call holds only the run's id, so the run

@@ -31,6 +31,9 @@ use crate::time::Timestamp;
 /// Time after which `Publish` should be repeated if the job has too many releases.
 const RELEASES_RETRY_AFTER_MS: u64 = 5000;
 
+/// Shortest time between two moves of a call that keeps retention from later calls.
+const MOVE_INTERVAL_MS: i64 = 60_000;
+
 /// Handles `Publish`, which adds and removes the *releases* of a job: the versions of its
 /// application whose workers can execute it. If `retires` is set, a job is dequeued once it has no
 /// release and no call that needs work or attention.
@@ -159,8 +162,10 @@ pub(crate) fn retry_call(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<(), St
 }
 
 /// Deletes up to `limit` calls, and returns their number. It stops before a call whose subtasks
-/// are still to be cancelled, and skips up to `spared_max` half-done subtasks. It also skips the
-/// calls that the failure job has yet to read.
+/// are still to be cancelled, and skips up to `spared_max` half-done subtasks.
+///
+/// A call that the failure job has yet to read stays, but counts towards `limit`. Otherwise a new
+/// result would be deleted in its place.
 fn delete_calls(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
@@ -170,18 +175,15 @@ fn delete_calls(
 ) -> Result<usize, StorageFault> {
     let mut deleted = 0;
     let mut spared = 0;
+    let mut unread = Vec::new();
     for (_, number) in calls {
         let call = ctx.listed_run(RunId::new(task, *number))?;
-        if deleted == limit || call.abandoned_gather().is_some() {
+        if deleted + unread.len() == limit || call.abandoned_gather().is_some() {
             break;
         }
 
         if awaits_failure_job(ctx, &call)? {
-            // Many such calls move to the back, so that they cannot stop the deletion of others.
-            spared += 1;
-            if spared > spared_max {
-                spare_call(ctx, &call, ctx.now())?;
-            }
+            unread.push(call);
         } else if spared < spared_max && is_half_done(ctx, &call)? {
             spared += 1;
         } else {
@@ -189,7 +191,25 @@ fn delete_calls(
             deleted += 1;
         }
     }
+
+    if unread.len() > ITEMS_PER_COMMAND_MAX / 2 {
+        move_back(ctx, &unread)?;
+    }
     Ok(deleted)
+}
+
+/// Moves calls that must stay behind those that can go, so that they cannot fill every batch. They
+/// stay before the newest results, and move at most once in [`MOVE_INTERVAL_MS`].
+fn move_back(ctx: &mut ApplyContext<'_>, calls: &[Run]) -> Result<(), StorageFault> {
+    let target = ctx.now().plus_millis(-MOVE_INTERVAL_MS);
+
+    for call in calls {
+        let (position, _) = call.call_position();
+        if position.plus_millis(MOVE_INTERVAL_MS) <= target {
+            spare_call(ctx, call, target)?;
+        }
+    }
+    Ok(())
 }
 
 /// Deletes a batch of the ended calls that are older than the job's retention allows. Returns

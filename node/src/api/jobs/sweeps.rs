@@ -6,7 +6,7 @@
 //! of its own for that, because cancelling a failed call dismisses it.
 
 use sched_core::ids::{TaskId, TaskRef};
-use sched_core::jobs::{CallStage, SweepAction};
+use sched_core::jobs::{CallStage, SweepAction, validate_external_id};
 use sched_core::tables::{View, keys};
 use sched_core::task::{TaskState, validate};
 use sched_core::{Command, Rejection, Reply};
@@ -77,7 +77,7 @@ pub(crate) async fn cancel_by_id(
     let namespace = namespace_or_default(request.namespace);
     let external_id = request.external_id;
     validate::validate_name("namespace", &namespace)?;
-    validate::validate_name("external_id", &external_id)?;
+    validate_external_id(&external_id)?;
 
     let spares_started = request.spare_started;
     let command = Command::CancelById { namespace, external_id, spares_started };
