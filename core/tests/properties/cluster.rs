@@ -622,6 +622,7 @@ fn show_run(tables: &MemTables, run: &Run, sessions: &[&Session]) -> state::Run 
         attempts: run.attempts_count,
         attempt: attempt.map(|attempt| (attempt.token.to_string(), attempt.worker.clone())),
         is_stopping: run.stopping.is_some(),
+        is_suspended: run.is_suspended(),
         needs_grant: matches!(run.state, RunState::Assigned { .. }),
         group: run.policy.group.clone().map(|group| (group.name, group.limit)),
         rate: run.policy.rate.map(show_rate),

@@ -331,8 +331,10 @@ fn backfill_displaces_no_occurrence(trace: &Trace) -> Verdict {
                 "task {id} skips an occurrence, and has no regular run"
             );
             let is_deferred = first_run.is_some_and(|(_, run)| run.phase == Phase::Waiting);
-            let is_under_way =
-                |run: &Run| matches!(run.phase, Phase::Ready | Phase::Blocked | Phase::Executing);
+            let is_under_way = |run: &Run| {
+                run.is_suspended
+                    || matches!(run.phase, Phase::Ready | Phase::Blocked | Phase::Executing)
+            };
             let is_busy = event.after.runs_of(id).any(|(_, run)| is_under_way(run));
             ensure!(
                 !is_deferred || is_busy,

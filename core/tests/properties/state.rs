@@ -215,6 +215,8 @@ pub(crate) struct Run {
     /// Token and worker of the attempt that a worker may still report.
     pub(crate) attempt: Option<(String, String)>,
     pub(crate) is_stopping: bool,
+    /// Whether it waits at a step, in the middle of its work.
+    pub(crate) is_suspended: bool,
     /// Whether it was stopped at the deadline of `finish_within`.
     pub(crate) has_missed_deadline: bool,
     pub(crate) needs_grant: bool,
