@@ -76,6 +76,7 @@ pub(super) fn start_subtasks(
         }
 
         check_subtask_allowed(ctx, parent, &new.call.job)?;
+        check_group_not_held(ctx, parent, &new.call.job)?;
         if let Some(params) = &new.params {
             let task = find_task_in_namespace(ctx, parent, &new.call.job)?;
             let run = trigger_now(ctx, task, params, None, Some(parent.id))?;
@@ -250,6 +251,37 @@ fn check_subtask_allowed(
          {SUBTASK_LABEL}={parent_name}"
     );
     Err(denied_error(message).into())
+}
+
+/// Checks that no ancestor holds a place in the concurrency group of the task `name`. A suspended
+/// run gives up its place, but a run on each worker keeps it until its last child has ended.
+fn check_group_not_held(
+    ctx: &ApplyContext<'_>,
+    parent: &Run,
+    name: &str,
+) -> Result<(), HandlerError> {
+    // Only a child or a subtask has ancestors.
+    if parent.child.is_none() && parent.subtask.is_none() {
+        return Ok(());
+    }
+
+    let Some(task) = ctx.get::<TaskId>(&Key::Name(&parent.namespace, name))? else { return Ok(()) };
+    let status = ctx.shared_status(task)?;
+    let Some(group) = &status.policy.run.group else { return Ok(()) };
+
+    let holds_place = |run: &Run| {
+        let is_in_group = run.policy.group.as_ref().is_some_and(|own| own.name == group.name);
+        is_in_group && run.state == RunState::Expanded
+    };
+    if is_or_descends_from(ctx, parent.id, holds_place)? {
+        let message = format!(
+            "task {task} could wait forever for the group {:?}, which a run on each worker holds \
+             until this step has ended; give one of them another group",
+            group.name
+        );
+        return Err(Rejection::invalid("calls", message).into());
+    }
+    Ok(())
 }
 
 /// Places a subtask that is not a call. Unless its task allows overlaps, it waits for earlier
