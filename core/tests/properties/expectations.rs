@@ -1065,8 +1065,13 @@ fn due_call_starts(trace: &Trace) -> Verdict {
         {
             let is_held =
                 matches!(run.phase, Phase::Waiting | Phase::Needing(_) | Phase::Absent(_));
+            // A lane admits few calls at a time. The others wait for the group behind those.
+            let mut siblings = event.after.calls_of_group_key(key);
+            let is_behind_blocked = siblings.any(|sibling| sibling.phase == Phase::Blocked);
+
+            let is_paused = event.after.tasks[&key.0].is_paused;
             let may_wait =
-                event.after.tasks[&key.0].is_paused || is_held_by_group_key(&event.after, key);
+                is_paused || is_behind_blocked || is_held_by_group_key(&event.after, key);
             ensure!(!is_held || may_wait, "call {} is {:?}", run_word(key), run.phase);
         }
         Ok(())

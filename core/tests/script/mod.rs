@@ -800,11 +800,12 @@ impl ScriptRunner {
 /// Fails if a record contains words in a row that did not arrive in the log: another release could
 /// word them differently.
 fn assert_no_sentence_composed(record: &[u8], log: &str) {
-    for phrase in
-        String::from_utf8_lossy(record).split(|c: char| !c.is_ascii_lowercase() && c != ' ')
-    {
-        // A length or a checksum beside a string can look like letters, so only the letters around
-        // each space count.
+    const CHECKSUM_BYTES: usize = 4;
+
+    // Now and then, a checksum reads as a space and three letters.
+    let text = String::from_utf8_lossy(&record[..record.len().saturating_sub(CHECKSUM_BYTES)]);
+    for phrase in text.split(|c: char| !c.is_ascii_lowercase() && c != ' ') {
+        // A length beside a string can look like a letter, so only those around each space count.
         for (space, _) in phrase.match_indices(' ') {
             let words = space.checked_sub(3).and_then(|from| phrase.get(from..space + 4));
             assert!(
