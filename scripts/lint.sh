@@ -99,6 +99,7 @@ for stage in "$@"; do
         style)
             check scripts scripts_parse
             check python python_style
+            check routes .tools/python/bin/python tests/neighbours/calls.py routes
             check prettier npm run --silent --prefix clients/typescript lint
             check rustfmt cargo fmt --all --check
             ;;

@@ -4,6 +4,7 @@ generated from its description.
 calls.py python URL       makes them with the package `generated`, from
                           openapi-python-client
 calls.py typescript URL   prints a program that makes them with openapi-fetch
+calls.py routes           only checks that every route has a call
 """
 
 import importlib
@@ -57,6 +58,9 @@ CALLS = [
         REFUSED,
     ),
     ("post", "/runs/{run}/answer", {"name": "approval", "value": True}, {}, REFUSED),
+    ("post", "/steps", [{"attempt": "1:1@1.0", "name": "one", "value": 1}], {}, OK),
+    ("post", "/runs/{run}/wake", {"name": "pause"}, {}, REFUSED),
+    ("delete", "/runs/{run}", None, {}, REFUSED),
     ("post", "/runs/{run}/resolve", {"as": "failed"}, {}, REFUSED),
     ("post", "/runs/{run}/cancel", None, {}, REFUSED),
     ("post", "/runs/{run}/retry", None, {}, REFUSED),
@@ -105,6 +109,9 @@ CALLS = [
         {},
         OK,
     ),
+    ("post", "/tasks/{task}/group-keys", {"group_key": "acme", "weight": 2}, {}, OK),
+    ("get", "/tasks/{task}/group-keys", None, {}, OK),
+    ("post", "/calls/cancel", {"external_id": "order-7"}, {}, OK),
     *[
         ("post", f"/tasks/{{task}}/calls/{verb}", None, {}, OK)
         for verb in ("retry", "dismiss", "cancel")
@@ -179,7 +186,7 @@ assert not uncalled, f"routes without a call: {uncalled}"
 def in_path(path):
     values = (
         {**PATH, "task": JOB["name"]}
-        if "/calls/" in path or path.endswith("/answer")
+        if "/calls/" in path or path.endswith(("/answer", "/group-keys"))
         else PATH
     )
     return {name: values[name] for name in re.findall(r"{(\w+)}", path)}
@@ -255,4 +262,5 @@ def typescript(url):
             print('if (!id) throw new Error("no id");')
 
 
-{"python": python, "typescript": typescript}[sys.argv[1]](sys.argv[2])
+if sys.argv[1] != "routes":
+    {"python": python, "typescript": typescript}[sys.argv[1]](sys.argv[2])
