@@ -242,6 +242,8 @@ PARTS = [
         "README.md",
     ),
     _lab("systemd-worker", "tests/systemd/run.sh schedworker", *_SYSTEMD),
+    _lab("systemd-stand-in", "tests/systemd/run.sh stand-in", *_SYSTEMD),
+    _lab("systemd-watched", "tests/systemd/run.sh watched", *_SYSTEMD),
     _lab(
         "systemd-tutorial",
         "tests/systemd/run.sh moving_in",

@@ -335,3 +335,31 @@ test_broken_timers() {
     eventually "the problems close" shows '"problems": \[\]' --output json status
     rm $units/{misspelt,orphan,stopped,healthy}.*
 }
+
+# Anacron ends with 0 although its job has failed.
+test_anacron() {
+    local LIMIT_S=$MINUTE_LIMIT_S
+    set_up_cron
+    dpkg -i anacron_*.deb
+    systemctl stop anacron.timer anacron.service
+
+    # Debian's own table waits five minutes, and its timer starts once an hour.
+    mkdir -p /srv/lab/daily /etc/systemd/system/anacron.timer.d
+    echo '1 0 cron.daily run-parts --report /srv/lab/daily' >/etc/anacrontab
+    printf '[Timer]\nOnCalendar=*:*:0/30\nRandomizedDelaySec=0\nAccuracySec=1ms\n' \
+        >/etc/systemd/system/anacron.timer.d/often.conf
+    systemctl daemon-reload
+
+    schedcli cron on
+    systemctl start anacron.timer
+    eventually "a good day is no proof" is UNVERIFIED condition lab.anacron.timer
+
+    printf '#!/bin/sh\nexit 3\n' | install /dev/stdin /srv/lab/daily/backup
+    rm -f /var/spool/anacron/cron.daily
+    eventually "the silent script fails" shows "anacron's job cron.daily" \
+        runs lab.anacron.timer --state failed
+    shows 'lab.anacron.timer' status || die "no problem names the timer"
+
+    rm -r /etc/systemd/system/anacron.timer.d
+    dpkg --purge anacron
+}

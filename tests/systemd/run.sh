@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Tests the Debian package under a real systemd, on a new machine for each daemon. Needs root.
+# Tests the Debian package under a real systemd, on a new machine for each group. Needs root.
 # docs/contributing/proof.md lists the tests.
 #
-#   tests/systemd/run.sh [TEST…]    only the tests with these names, such as `restart`,
-#                                   `schedworker` or `schedworker/shutdown`
+#   tests/systemd/run.sh [TEST…]    only the tests with these names, such as `restart`, the
+#                                   group `schedworker`, or `schedworker/shutdown`
 #   TARGET_DIR=…                    folder of the programs (default: target/debug)
 #   PACKAGES=…                      folder that keeps the packages; those that it already has are
 #                                   not built again
@@ -36,7 +36,7 @@ clean_up() {
     exit $status
 }
 
-# Whether the arguments name a test, its daemon, or its name without the daemon.
+# Whether the arguments name a test, its group, or its name without the group.
 is_wanted() {
     local name
     [ ${#wanted[@]} != 0 ] || return 0
@@ -104,6 +104,7 @@ new_machine() {
     cp tests/systemd/{tests,job,hosts,probe,crontabs}.sh README.md \
         "$packages/sched_${VERSIONS[0]}"_*.deb "$files"
     cp "$packages/sched_${VERSIONS[1]}"_*.deb "$files/next"
+    (cd "$files" && apt-get download -qq -o APT::Sandbox::User=root anacron)
     $lab boot "$work"
 }
 
@@ -129,10 +130,19 @@ month() {
     tests/systemd/month.sh "$work/month" "$packages/sched_${VERSIONS[0]}"_*.deb "$1"
 }
 
-# Whether any of these tests of the current daemon is wanted.
+# Whether any of these tests of a group is wanted: `is_any_wanted GROUP TEST…`.
 is_any_wanted() {
-    local name
-    for name in "$@"; do is_wanted "$daemon/$name" && return; done
+    local group=$1 name; shift
+    for name in "$@"; do is_wanted "$group/$name" && return; done
+}
+
+# Runs the wanted tests of a group on a new machine: `check_group GROUP TEST…`.
+check_group() {
+    local group=$1 name; shift
+    is_any_wanted "$group" "$@" || return 0
+
+    new_machine
+    for name in "$@"; do check "$group/$name" inside "test_$name"; done
 }
 
 reason=$($lab missing)
@@ -152,21 +162,18 @@ build_packages
 check archive archive_has_the_files
 check symbols symbols_are_separate
 
-for daemon in schednode schedworker; do
-    tests=(restart sigkill upgrade invalid_setting repeated_failures)
-    if [ $daemon = schednode ]; then
-        tests+=(readme no_quorum bad_setup)
-    else
-        tests+=(end_while_stopped needrestart removal systemctl_kill priorities journal cgroups
-            separation root_needs_both join like_cron same_as_cron cron_events broken_jobs timers
-            broken_timers)
-    fi
+service_tests=(restart sigkill upgrade invalid_setting repeated_failures)
 
-    is_any_wanted "${tests[@]}" shutdown out_of_memory || continue
-    new_machine
-    for name in "${tests[@]}"; do check "$daemon/$name" inside "test_$name"; done
-done
+daemon=schednode
+check_group schednode "${service_tests[@]}" readme no_quorum bad_setup
 
+daemon=schedworker
+check_group schedworker "${service_tests[@]}" end_while_stopped needrestart removal \
+    systemctl_kill priorities journal cgroups separation root_needs_both join like_cron
+check_group stand-in same_as_cron cron_events
+check_group watched broken_jobs timers broken_timers anacron
+
+if is_any_wanted $daemon shutdown out_of_memory; then new_machine; fi
 check $daemon/shutdown across_shutdown
 if is_wanted $daemon/out_of_memory; then
     reason=$($lab missing emulate)
