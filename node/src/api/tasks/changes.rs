@@ -183,8 +183,9 @@ pub(crate) async fn resolve_lost_run(
     let run = from_wire::run_id(request.run)?;
     let resolution = from_wire::lost_run_outcome(request.resolution)?;
 
+    let reply = context.propose(api, Command::Resolve { run, resolution }).await?;
     tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
-    run_reply(&context.propose(api, Command::Resolve { run, resolution }).await?)
+    run_reply(&reply)
 }
 
 /// Moves the time in the replicated state backwards, so that it matches the leader's clock. This
@@ -203,8 +204,8 @@ pub(crate) async fn reset_clock(
         .into());
     };
 
-    tracing::warn!(%to, "state's time set back by an operator");
     context.propose(api, Command::ResetClock { to }).await?;
+    tracing::warn!(%to, "state's time set back by an operator");
     Ok(v1::ResetClockReply { now_unix_ms: to.as_millis() })
 }
 
