@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use sched_core::alerts::problem::Problem;
 use sched_core::alerts::report::Incident;
 use sched_core::hash::stable_hash;
-use sched_core::jobs::validate_external_id;
+use sched_core::jobs::calls::validate_external_id;
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
 use sched_core::tables::keys;
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::lanes::LaneColumn;
 use super::{
-    CallFilter, CallPosition, CallStage, JobMinute, Joins, NewCall, ReleaseId, validate_external_id,
+    CallFilter, CallPosition, CallStage, FAILURE_JOB, JobMinute, Joins, NewCall, ReleaseId,
 };
 use crate::error::{Rejection, StorageFault, reject_if};
 use crate::history::minute::start_of_minute;
@@ -122,6 +122,26 @@ impl RunReason {
             message.split_ascii_whitespace().filter(|word| !has_digit(word)).collect();
         words.join(" ")
     }
+}
+
+/// Returns the external id of the calls that tell the [`FAILURE_JOB`] of a run.
+pub(crate) fn failure_call_id(run: RunId) -> String {
+    format!("{FAILURE_JOB}:{run}")
+}
+
+/// Checks an external id that a caller has given.
+///
+/// # Errors
+/// Fails if it is no valid name, or has the form that only the calls of the [`FAILURE_JOB`] have.
+pub fn validate_external_id(id: &str) -> Result<(), Rejection> {
+    validate_name("external_id", id)?;
+
+    let is_reserved = id.split_once(':').is_some_and(|(prefix, _)| prefix == FAILURE_JOB);
+    reject_if(
+        is_reserved,
+        "external_id",
+        format_args!("{id:?} is reserved; expected an id that does not begin with {FAILURE_JOB}:"),
+    )
 }
 
 impl NewCall {

@@ -35,11 +35,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use self::histogram::Histogram;
-use crate::error::{Rejection, reject_if};
+use crate::error::Rejection;
 use crate::hash::identity_hash;
 use crate::ids::RunId;
 use crate::run::rate::Rate;
-use crate::task::validate::validate_name;
 use crate::time::Timestamp;
 
 /// Label of a worker or job with the name of its application.
@@ -55,26 +54,6 @@ pub const VERSION_LABEL: &str = "app-version";
 /// fails for good or is LOST, and for each cancelled run that has steps or an external id. The call
 /// has the arguments `{"run": ID}`, and inherits the failed run's queue, headers and trace.
 pub const FAILURE_JOB: &str = "on_failure";
-
-/// Returns the external id of the calls that tell the [`FAILURE_JOB`] of a run.
-pub(crate) fn failure_call_id(run: RunId) -> String {
-    format!("{FAILURE_JOB}:{run}")
-}
-
-/// Checks an external id that a caller has given.
-///
-/// # Errors
-/// Fails if it is no valid name, or has the form that only the calls of the [`FAILURE_JOB`] have.
-pub fn validate_external_id(id: &str) -> Result<(), Rejection> {
-    validate_name("external_id", id)?;
-
-    let is_reserved = id.split_once(':').is_some_and(|(prefix, _)| prefix == FAILURE_JOB);
-    reject_if(
-        is_reserved,
-        "external_id",
-        format_args!("{id:?} is reserved; expected an id that does not begin with {FAILURE_JOB}:"),
-    )
-}
 
 /// Whether the task with this name is the [`FAILURE_JOB`] of an application.
 pub fn is_failure_job(name: &str) -> bool {

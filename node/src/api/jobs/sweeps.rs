@@ -6,7 +6,8 @@
 //! of its own for that, because cancelling a failed call dismisses it.
 
 use sched_core::ids::{TaskId, TaskRef};
-use sched_core::jobs::{CallStage, SweepAction, validate_external_id};
+use sched_core::jobs::calls::validate_external_id;
+use sched_core::jobs::{CallStage, SweepAction};
 use sched_core::tables::{View, keys};
 use sched_core::task::{TaskState, validate};
 use sched_core::{Command, Rejection, Reply};
