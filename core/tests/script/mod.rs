@@ -14,6 +14,7 @@ mod words;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use sched_core::access::AuditLine;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::SourceStatus;
 use sched_core::command::AssignItem;
@@ -802,7 +803,12 @@ impl ScriptRunner {
 fn assert_no_sentence_composed(record: &[u8], log: &str) {
     const CHECKSUM_BYTES: usize = 4;
 
-    // Now and then, a checksum reads as a space and three letters.
+    // Now and then, a checksum or a hash reads as a space and three letters.
+    let record = match decode::<AuditLine>(Kind::AuditLine, record) {
+        Ok(line) => &encode(Kind::AuditLine, &AuditLine { previous: [0; 32], ..line }),
+        Err(_) => record,
+    };
+
     let text = String::from_utf8_lossy(&record[..record.len().saturating_sub(CHECKSUM_BYTES)]);
     for phrase in text.split(|c: char| !c.is_ascii_lowercase() && c != ' ') {
         // A length beside a string can look like a letter, so only those around each space count.
