@@ -32,6 +32,7 @@ fn main() -> ExitCode {
         return report(outcome.map_err(|error| CliError::Failed(error.to_string())));
     }
 
+    sched_trust::install_crypto_provider();
     match parse_command_line() {
         Ok(cli) => report(verbs::execute(cli)),
         Err(error) => exit_with_usage(error),

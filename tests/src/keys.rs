@@ -67,6 +67,7 @@ pub fn endpoint(
     certificate: Option<&NodeCertificate>,
 ) -> Result<Endpoint> {
     let trusted = TrustAnchor::Cluster(cluster);
+    sched_trust::install_crypto_provider();
     let endpoint = sched_trust::endpoint(address, trusted, certificate, CONNECT_LIMIT);
     endpoint.with_context(|| format!("the address {address:?}"))
 }
@@ -106,6 +107,7 @@ pub fn worker(queue: &str, endpoints: Vec<String>, token: &Token) -> Worker {
 
 /// Returns what workers dial with, with a token.
 pub fn dialer(token: &Token) -> GrpcDialer {
+    sched_trust::install_crypto_provider();
     GrpcDialer::new(Credentials::from(token.clone()))
 }
 

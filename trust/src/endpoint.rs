@@ -20,6 +20,9 @@ use crate::{CLUSTER_TLS_SERVER_NAME, TrustAnchor};
 /// timeout applies to the TCP connection and again to the TLS handshake, because a suspended
 /// process still accepts connections, but never answers.
 ///
+/// The connection uses the default cryptography of the process. In a process without one, each
+/// handshake takes a round trip more: see [`crate::install_crypto_provider`].
+///
 /// # Errors
 /// Fails if the address is invalid.
 pub fn endpoint(

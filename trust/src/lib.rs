@@ -55,7 +55,7 @@ pub use passphrase::{EncryptedValue, SingleUseKey};
 pub use peer::Peer;
 pub use plain::{PlaintextHandler, plain_text_response};
 pub use server::ServerTls;
-pub use tls::crypto_provider;
+pub use tls::{crypto_provider, install_crypto_provider};
 pub use token::{Secret, SecretHash, Token, TokenError};
 pub use trusted::{TrustAnchor, UntrustedServerError};
 pub use web::{WebCertificate, WebCertificateFiles};

@@ -43,7 +43,7 @@ async fn start_webhook_server<const N: usize>(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_webhook_is_notified_of_failure_and_recovery() {
     // Like `main`. Another test may have installed it already.
-    let _ = sched_trust::crypto_provider().install_default();
+    sched_trust::install_crypto_provider();
     let mut one = TestNode::start().await;
     let (url, mut received) =
         start_webhook_server(["500 Broken", "200 OK", "204 No Content"]).await;

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::ring::sign::any_ecdsa_type;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, HandshakeKind, NamedGroup, ServerConfig};
 use sched_trust::{NodeKey, Peer, TrustAnchor, UntrustedServerError, endpoint};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -128,6 +130,38 @@ async fn older_versions_of_tls_are_refused() {
     let error = TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap_err();
     assert!(error.to_string().contains("ProtocolVersion"), "{error}");
     assert!(served.await.unwrap().is_err());
+}
+
+/// Returns the key exchange on which a node and a client agree, and whether the client had to
+/// repeat its hello. A client sends a key share only for its first group.
+async fn negotiate(cluster: &Cluster, provider: CryptoProvider) -> (NamedGroup, HandshakeKind) {
+    let config = ClientConfig::builder_with_provider(Arc::new(provider));
+    let config = config.with_safe_default_protocol_versions().unwrap().dangerous();
+    let verifier = Arc::new(cluster.anchor());
+    let config = config.with_custom_certificate_verifier(verifier).with_no_client_auth();
+
+    let (address, _served) = serve_one(cluster.tls(), cluster).await;
+    let stream = TcpStream::connect(address).await.unwrap();
+    let name = "sched.internal".try_into().unwrap();
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap();
+
+    let (_, connection) = stream.get_ref();
+    let group = connection.negotiated_key_exchange_group().unwrap();
+    (group.name(), connection.handshake_kind().unwrap())
+}
+
+#[tokio::test]
+async fn key_exchange_is_fast_and_takes_one_round_trip() {
+    let cluster = Cluster::new();
+    let offering = |kx_groups| CryptoProvider { kx_groups, ..sched_trust::crypto_provider() };
+
+    for (client, provider, group) in [
+        ("our own", sched_trust::crypto_provider(), NamedGroup::X25519),
+        ("like OpenSSL", offering(vec![X25519, SECP256R1, SECP384R1]), NamedGroup::X25519),
+        ("the least that TLS 1.3 requires", offering(vec![SECP256R1]), NamedGroup::secp256r1),
+    ] {
+        assert_eq!(negotiate(&cluster, provider).await, (group, HandshakeKind::Full), "{client}");
+    }
 }
 
 #[tokio::test]

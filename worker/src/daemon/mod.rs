@@ -86,11 +86,7 @@ fn write_manual_or_run(
         return Ok(ExitCode::SUCCESS);
     }
 
-    // The TLS provider is global, and must be installed before any connection is opened.
-    sched_trust::crypto_provider()
-        .install_default()
-        .map_err(|_| (EXIT_FAILED, "a TLS provider is installed already".to_owned()))?;
-
+    sched_trust::install_crypto_provider();
     run()
 }
 

@@ -7,7 +7,7 @@ use super::*;
 
 fn client(rule: &str) -> Client {
     // The first of many tests installs it for all.
-    let _ = sched_trust::crypto_provider().install_default();
+    sched_trust::install_crypto_provider();
     cached_client(Some(rule.parse().unwrap())).unwrap()
 }
 

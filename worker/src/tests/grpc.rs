@@ -106,7 +106,7 @@ impl Server {
 }
 
 fn worker(nodes: watch::Receiver<Vec<String>>) -> (WorkerHandle, TempDir) {
-    let _ = sched_trust::crypto_provider().install_default();
+    sched_trust::install_crypto_provider();
     let dir = tempfile::tempdir().unwrap();
     let options = worker_options(100, dir.path(), nodes);
     (Worker::start(options, credentials()).unwrap(), dir)

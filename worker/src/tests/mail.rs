@@ -63,7 +63,7 @@ async fn relay(manner: RelayBehavior) -> (Relay, JoinHandle<Vec<String>>) {
 /// Like [`relay`], with TLS from the first byte or after STARTTLS, under a certificate of the
 /// authority in `tests/tls`.
 async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
-    let _ = sched_trust::crypto_provider().install_default();
+    sched_trust::install_crypto_provider();
     let (listener, relay) = bind_relay().await;
     let chain = CertificateDer::pem_slice_iter(include_bytes!("tls/relay.pem"));
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("tls/relay.key")).unwrap();

@@ -214,7 +214,7 @@ impl RunnerHarness {
         engine: EngineChoice,
     ) -> Self {
         // The first of many tests installs it for all.
-        let _ = sched_trust::crypto_provider().install_default();
+        sched_trust::install_crypto_provider();
 
         let dir = tempfile::tempdir().unwrap();
         let surroundings = BaseEnvironment { path: "/usr/bin:/bin".into(), lang: "C".into() };
@@ -386,7 +386,7 @@ impl WorkerHarness {
     }
 
     pub(crate) fn in_folder(slots: u32, dir: TempDir, journal: JournalOptions) -> Self {
-        let _ = sched_trust::crypto_provider().install_default();
+        sched_trust::install_crypto_provider();
         let (leader, follows) = watch::channel(vec!["a:1".to_owned()]);
         let mut options = worker_options(slots, dir.path(), follows);
         options.labels.insert("zone".to_owned(), "x".to_owned());
