@@ -32,6 +32,14 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// millisecond, so a port with few clients never reaches the limit.
 const HANDSHAKE_LIMIT_MIN: usize = 256;
 
+/// Number of connections that can wait for the server after their handshake. They count towards the
+/// limit on handshakes.
+///
+/// The server must be able to take connections as fast as the listener accepts them, and tokio lets
+/// each task do 128 operations in a turn. Otherwise new handshakes use up the thread when all
+/// workers connect at once, and the server only gets connections whose clients have given up.
+const READY_CONNECTIONS_MAX: usize = 128;
+
 /// First byte of a TLS connection, which marks a handshake record. In contrast, a plain HTTP
 /// request begins with a letter.
 const TLS_HANDSHAKE_FIRST_BYTE: u8 = 22;
@@ -65,9 +73,7 @@ impl Listener {
         tls: ServerTls,
         plain: PlaintextHandler,
     ) -> Self {
-        // The channel holds only one connection. This limits the number of clients that have
-        // completed their handshake but must wait because the server is busy.
-        let (sender, ready) = mpsc::channel(1);
+        let (sender, ready) = mpsc::channel(READY_CONNECTIONS_MAX);
         let handler = ConnectionHandler { tls, plain, sender };
 
         let handshakes = PendingHandshakes::new(clients.max(HANDSHAKE_LIMIT_MIN));
@@ -106,7 +112,10 @@ async fn accept(
                 handshakes.remove(id);
             }
             accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => handshakes.start(from, handler.clone().serve(stream, from)),
+                Ok((stream, from)) => {
+                    handshakes.make_room(handler.ready_connections());
+                    handshakes.start(from, handler.clone().serve(stream, from));
+                }
                 Err(error) => {
                     tracing::warn!(%error, "connection not accepted");
                     sleep(ACCEPT_PAUSE).await;
@@ -165,12 +174,16 @@ impl PendingHandshakes {
         Self { max, ..Self::default() }
     }
 
-    /// Runs a handshake as a task. At the limit, it first aborts another handshake.
-    fn start(&mut self, from: SocketAddr, handshake: impl Future<Output = ()> + Send + 'static) {
-        if self.running.len() >= self.max {
+    /// Aborts a handshake if the limit is reached. `ready` connections, which wait for the server,
+    /// count towards it.
+    fn make_room(&mut self, ready: usize) {
+        if self.running.len() + ready >= self.max {
             self.abort_oldest_of_busiest_network();
         }
+    }
 
+    /// Runs a handshake as a task.
+    fn start(&mut self, from: SocketAddr, handshake: impl Future<Output = ()> + Send + 'static) {
         self.last_number += 1;
         let number = self.last_number;
         let network = network_prefix(from.ip());
@@ -235,6 +248,11 @@ fn network_prefix(address: IpAddr) -> IpAddr {
 }
 
 impl ConnectionHandler {
+    /// Returns the number of connections that wait for the server.
+    fn ready_connections(&self) -> usize {
+        self.sender.max_capacity() - self.sender.capacity()
+    }
+
     async fn serve(self: Arc<Self>, stream: TcpStream, from: SocketAddr) {
         match timeout(HANDSHAKE_TIMEOUT, self.handshake_or_serve_plain(stream, from)).await {
             Ok(Ok(())) => {}
@@ -287,6 +305,7 @@ mod tests {
             let mut handshakes = PendingHandshakes::new(addresses.len());
             let mut ids = Vec::new();
             for address in addresses.iter().chain(&["10.0.0.9"]) {
+                handshakes.make_room(0);
                 handshakes
                     .start(SocketAddr::new(address.parse().unwrap(), 1), std::future::pending());
                 let newest = handshakes.running.iter().max_by_key(|(_, running)| running.number);

@@ -104,9 +104,12 @@ async fn wait_for_permit(
     open: &OpenConnections,
 ) -> Option<OwnedSemaphorePermit> {
     loop {
-        if permits.available_permits() == 0 {
-            close_idle(open);
+        // Unlike a wait, this does not use up the task's turn, which is for taking connections.
+        if let Ok(permit) = permits.clone().try_acquire_owned() {
+            return Some(permit);
         }
+
+        close_idle(open);
         if let Ok(permit) = timeout(IDLE_CHECK_INTERVAL, permits.clone().acquire_owned()).await {
             return permit.ok();
         }

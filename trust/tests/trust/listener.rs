@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream;
+use futures::{FutureExt, stream};
 use sched_trust::{Listener, PlaintextHandler, endpoint};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -167,11 +167,36 @@ async fn silent_connections_are_closed() {
     }
 }
 
+/// Completes handshakes that the server does not accept yet.
+async fn connect_clients(cluster: &Cluster, address: SocketAddr, count: usize) -> Vec<impl Send> {
+    let mut clients = Vec::new();
+    for _ in 0..count {
+        clients.push(Client::default().connect(address, cluster.anchor()).await.unwrap());
+    }
+
+    // The listener has read all that was sent before this request.
+    assert!(http(address, "GET /livez").await.ends_with("alive\n"));
+    clients
+}
+
+#[tokio::test]
+async fn server_takes_many_connections_in_one_turn() {
+    const CLIENTS: usize = 20;
+
+    let cluster = Cluster::new();
+    let (mut listener, address, _) = open(&cluster).await;
+    let _clients = connect_clients(&cluster, address, CLIENTS).await;
+
+    let taken = std::iter::from_fn(|| listener.accept().now_or_never()?).count();
+    assert_eq!(taken, CLIENTS);
+}
+
 #[tokio::test]
 async fn half_open_connections_do_not_block_other_clients() {
     // One after the other, because each needs 600 open files.
     assert_flood_evicts_only_own_connections().await;
     assert_no_eviction_within_limit().await;
+    assert_waiting_connections_count_towards_limit().await;
 }
 
 async fn create_half_open_connections(address: SocketAddr) -> Vec<TcpStream> {
@@ -196,6 +221,23 @@ async fn assert_no_eviction_within_limit() {
     assert!(http(address, "GET /livez").await.ends_with("alive\n"));
     let trusted = Arc::new(cluster.anchor());
     Client::default().handshake(first, trusted).await.unwrap();
+    assert!(listener.accept().await.is_some());
+}
+
+async fn assert_waiting_connections_count_towards_limit() {
+    let cluster = Cluster::new();
+    let socket = listen().await;
+    let address = socket.local_addr().unwrap();
+    let plain = PlaintextHandler::new(&cluster.key, || Ok(String::new()));
+    let mut listener = Listener::with_handshake_limit(305, socket, cluster.tls(), plain);
+    let _waiting = connect_clients(&cluster, address, 10).await;
+
+    let oldest = TcpStream::connect(address).await.unwrap();
+    let _crowd = create_half_open_connections(address).await;
+    assert!(http(address, "GET /livez").await.ends_with("alive\n"));
+
+    let trusted = Arc::new(cluster.anchor());
+    assert!(Client::default().handshake(oldest, trusted).await.is_err());
     assert!(listener.accept().await.is_some());
 }
 
