@@ -14,6 +14,8 @@
 //!   from there.
 //! - A long time without a quorum does not count as silence, because no worker could renew its
 //!   lease.
+//! - After an election or such a time, all workers reconnect at once. Those that are not back yet
+//!   get extra time, and more of it while others are still arriving.
 //!
 //! The registry is rebuilt from the tables at the start of each term. Its lock is held for at most
 //! a few table reads, and never across an await.
@@ -59,6 +61,10 @@ const LEASE_WITH_MARGIN: Duration =
 /// For example, with 1000 sessions, every lease is extended by 2 s. The value is about twice the
 /// time that the leader needs to accept one connection.
 const RECONNECT_TIME_PER_SESSION: Duration = Duration::from_millis(2);
+
+/// If no worker has come back for this long, those that reconnect at once have all arrived. It is
+/// more than a worker's longest pause before it dials again.
+const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// If a worker has been silent for this long, it has missed a heartbeat.
 const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
@@ -176,11 +182,19 @@ struct Lease {
     /// Whether the session's lease has expired. If so, heartbeats no longer renew it, and the
     /// worker must reopen the session.
     expired: bool,
+    /// Whether the worker has not been heard since all workers had to reconnect.
+    awaits_reconnect: bool,
 }
 
 impl Lease {
     fn with_full_duration(since: Duration) -> Self {
-        Self { since, before: Duration::ZERO, due: LEASE_WITH_MARGIN, expired: false }
+        Self {
+            since,
+            before: Duration::ZERO,
+            due: LEASE_WITH_MARGIN,
+            expired: false,
+            awaits_reconnect: false,
+        }
     }
 
     /// Returns a lease that is longer than usual, because a worker may have to wait while all other
@@ -189,7 +203,7 @@ impl Lease {
         let sessions = u32::try_from(sessions).unwrap_or(u32::MAX);
         let reconnect_time = RECONNECT_TIME_PER_SESSION.saturating_mul(sessions);
         let due = LEASE_WITH_MARGIN.saturating_add(reconnect_time);
-        Self { due, ..Self::with_full_duration(since) }
+        Self { due, awaits_reconnect: true, ..Self::with_full_duration(since) }
     }
 
     /// Returns an expired lease for a worker that had already lost contact under an earlier leader.
@@ -202,11 +216,27 @@ impl Lease {
             before,
             due: before.saturating_add(FIRST_SILENCE_RECORD_DELAY),
             expired: true,
+            awaits_reconnect: false,
         }
     }
 
     fn worker_silence_duration(&self, now: Duration) -> Duration {
         self.before.saturating_add(now.saturating_sub(self.since))
+    }
+
+    /// Returns the time until the next `SessionExpire`.
+    ///
+    /// Other workers count as arriving until `reconnecting_until`. A worker that is not back yet
+    /// may be waiting behind them, so it gets up to twice its time.
+    fn time_until_due(&self, now: Duration, reconnecting_until: Duration) -> Duration {
+        let silence = self.worker_silence_duration(now);
+        let left = self.due.saturating_sub(silence);
+        if !self.awaits_reconnect {
+            return left;
+        }
+
+        let left_max = self.due.saturating_mul(2).saturating_sub(silence);
+        reconnecting_until.saturating_sub(now).clamp(left, left_max)
     }
 }
 
@@ -252,6 +282,8 @@ struct State {
     beats: BTreeMap<SessionId, PendingHeartbeat>,
     /// The last time at which a quorum was confirmed, as time since boot.
     quorum_at: Duration,
+    /// [`RECONNECT_PAUSE_MAX`] after the last worker that came back, as time since boot.
+    reconnecting_until: Duration,
 
     /// Set when the term ends: the next leader's address, or an empty string if unknown.
     closed: Option<String>,
@@ -346,6 +378,9 @@ impl WorkerRegistry {
         let previous = state.remove(id);
         state.insert(id, params, Lease::with_full_duration(now));
         if let Some((old_entry, old_link)) = previous {
+            if old_entry.lease.awaits_reconnect {
+                state.reconnecting_until = now + RECONNECT_PAUSE_MAX;
+            }
             state.update_session(id, |entry| {
                 entry.held = old_entry.held;
                 entry.reserved = old_entry.reserved;
@@ -646,7 +681,7 @@ impl WorkerRegistry {
     pub(crate) fn time_until_next_expiry(&self, now: Duration) -> Option<Duration> {
         let state = self.state.lock();
         let leases = state.sessions.values().map(|entry| entry.lease);
-        leases.map(|lease| lease.due.saturating_sub(lease.worker_silence_duration(now))).min()
+        leases.map(|lease| lease.time_until_due(now, state.reconnecting_until)).min()
     }
 
     /// Whether a worker has missed a heartbeat.
@@ -667,7 +702,9 @@ impl WorkerRegistry {
         let due_sessions: Vec<SessionId> = state
             .sessions
             .iter()
-            .filter(|(_, entry)| entry.lease.due <= entry.lease.worker_silence_duration(now))
+            .filter(|(_, entry)| {
+                entry.lease.time_until_due(now, state.reconnecting_until).is_zero()
+            })
             .map(|(id, _)| *id)
             .collect();
 
@@ -759,6 +796,7 @@ impl SessionEntry {
     fn expire_lease(&mut self, session: SessionId, now: Duration) -> DueSessionExpiry {
         let is_first = !self.lease.expired;
         self.lease.expired = true;
+        self.lease.awaits_reconnect = false;
         self.params.draining = true;
         self.progress.clear();
 

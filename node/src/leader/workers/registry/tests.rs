@@ -277,6 +277,54 @@ fn a_large_fleet_gets_time_to_reconnect() {
     assert_eq!(first_expiry(&registry, back + Duration::from_secs(11)).0, 10);
 }
 
+/// Loses the quorum with 100 sessions. Then one worker reconnects in each second, for `seconds`.
+/// Returns after how many seconds the first session expires.
+fn first_expiry_while_workers_reconnect(seconds: u64) -> u64 {
+    let now = Arc::new(Mutex::new(Duration::ZERO));
+    let boot = now.clone();
+    let clock = Clock::new(move || *boot.lock(), || sched_core::Timestamp::EPOCH);
+    let registry = WorkerRegistry::load(&MemTables::new(), Arc::new(clock)).unwrap();
+    let (link, _rx) = Link::new();
+    let reconnect =
+        |index: u64| connect(&registry, index, session_params(&index.to_string(), 1), &link);
+    for index in 0..100 {
+        reconnect(index);
+    }
+
+    let back = Duration::from_secs(120);
+    for after in 0..100 {
+        let time = back + Duration::from_secs(after);
+        *now.lock() = time;
+        if after < seconds {
+            reconnect(after);
+        }
+        for index in 0..seconds.min(after) {
+            registry.record_heartbeat(session(index), &link, after);
+        }
+        registry.confirm_heartbeats(registry.take_heartbeats());
+
+        let is_due = registry.time_until_next_expiry(time) == Some(Duration::ZERO);
+        let has_expired = !registry.expire_due_leases(time).is_empty();
+        assert_eq!(is_due, has_expired, "after {after} s");
+        if has_expired {
+            return after;
+        }
+    }
+    panic!("no session has expired");
+}
+
+#[test]
+fn absent_workers_get_more_time_while_others_still_reconnect() {
+    for (seconds, expected, case) in [
+        (0, 12, "nobody reconnects"),
+        (5, 12, "the others are back early"),
+        (15, 17, "three seconds after the last one"),
+        (99, 23, "at most twice the time"),
+    ] {
+        assert_eq!(first_expiry_while_workers_reconnect(seconds), expected, "{case}");
+    }
+}
+
 #[tokio::test]
 async fn end_of_term_redirects_workers_and_rejects_new_connections() {
     let registry = registry();
