@@ -104,7 +104,8 @@ async fn wait_for_permit(
     open: &OpenConnections,
 ) -> Option<OwnedSemaphorePermit> {
     loop {
-        // Unlike a wait, this does not use up the task's turn, which is for taking connections.
+        // `try_acquire_owned` uses none of tokio's cooperative budget, so the server can take more
+        // connections before it must yield.
         if let Ok(permit) = permits.clone().try_acquire_owned() {
             return Some(permit);
         }

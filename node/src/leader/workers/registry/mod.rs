@@ -62,8 +62,8 @@ const LEASE_WITH_MARGIN: Duration =
 /// time that the leader needs to accept one connection.
 const RECONNECT_TIME_PER_SESSION: Duration = Duration::from_millis(2);
 
-/// If no worker has come back for this long, those that reconnect at once have all arrived. It is
-/// more than a worker's longest pause before it dials again.
+/// Longest expected pause between two reconnecting workers. After a longer pause, all live workers
+/// count as reconnected. It exceeds a worker's longest backoff.
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// If a worker has been silent for this long, it has missed a heartbeat.

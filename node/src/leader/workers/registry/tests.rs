@@ -316,7 +316,7 @@ fn first_expiry_while_workers_reconnect(seconds: u64) -> u64 {
 #[test]
 fn absent_workers_get_more_time_while_others_still_reconnect() {
     for (seconds, expected, case) in [
-        (0, 12, "nobody reconnects"),
+        (0, 12, "no worker reconnects"),
         (5, 12, "the others are back early"),
         (15, 17, "three seconds after the last one"),
         (99, 23, "at most twice the time"),
