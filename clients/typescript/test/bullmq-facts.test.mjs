@@ -439,16 +439,22 @@ fact("a scheduler goes on after a job has failed", async (lab) => {
   await lab.queue.removeJobScheduler("tick");
 });
 
-fact("a scheduler that has reached its limit can be added again", async (lab) => {
-  const completed = record(lab.work(echo), "completed");
+// A higher limit would depend on the machine's speed, because the layer counts a time that it skips
+// while the job before it still waits.
+for (const times of [{ pattern: "* * * * * *" }, { every: 1000 }]) {
+  const [kind] = Object.keys(times);
 
-  for (const total of [2, 4]) {
-    await lab.queue.upsertJobScheduler("tick", { every: 1000, limit: 2 });
-    await eventually(() => completed.length >= total);
-    await eventually(async () => !((await lab.queue.getJobScheduler("tick"))?.next > Date.now()));
-    await lab.settle();
-  }
-});
+  fact(`a scheduler with ${kind} that has reached its limit can be added again`, async (lab) => {
+    const completed = record(lab.work(echo), "completed");
+
+    for (const total of [1, 2]) {
+      await lab.queue.upsertJobScheduler("tick", { ...times, limit: 1 });
+      await eventually(() => completed.length === total);
+      await eventually(async () => !((await lab.queue.getJobScheduler("tick"))?.next > Date.now()));
+      await lab.settle();
+    }
+  });
+}
 
 fact("a scheduler may end before its second time", async (lab) => {
   const completed = record(lab.work(echo), "completed");

@@ -353,6 +353,15 @@ test("a repeated upsert starts the first job that an outage has kept back", asyn
   assert.equal((await operator.request("GET", `/tasks/${task}`)).runs_created, 1);
 });
 
+test("the job that a scheduler starts at once counts against its limit", async (t) => {
+  const lab = new Lab(t, layer);
+  await lab.queue.upsertJobScheduler("daily", { every: 86_400_000, limit: 3 });
+
+  const name = encodeURIComponent(`bull-${lab.name}/process/daily`);
+  const task = await operator.request("GET", `/tasks/${name}`);
+  assert.deepEqual([task.runs_created, task.document.schedule.count], [1, 2]);
+});
+
 test("retryJobs names the jobs that it has left failed", async (t) => {
   const lab = new Lab(t, layer);
   const options = { deduplication: { id: "report" } };

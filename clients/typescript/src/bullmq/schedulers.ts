@@ -235,8 +235,11 @@ export class Schedulers {
     }
 
     const next = task.next_run ? Date.parse(task.next_run) : undefined;
-    const isActive = !task.ended_at;
     const { definition } = payload;
+
+    // A scheduler whose only job starts at once has a manual task, which never ends.
+    const hasRunOnlyJob = definition.repeat.limit === 1 && task.runs_created > 0;
+    const isActive = !task.ended_at && !hasRunOnlyJob;
 
     // A start date may have passed since the upsert, and its schedule then has the first job.
     const createdAt = Date.parse(task.created_at);
