@@ -649,6 +649,17 @@ python_client() {
     } >&2 || die "could not install them"
 }
 
+# Compiles the standard library and the packages into the cache of the tests (see
+# clients/conformance/clusters.py). The first worker that imports Celery and Sentry would otherwise
+# spend ten seconds of processor time on that, while its test waits for it.
+python_bytecode() {
+    local folder=$TOOLS/python library
+    library=$("$folder/bin/python" -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
+
+    PYTHONPYCACHEPREFIX=$folder/pycache "$folder/bin/python" -m compileall -q \
+        -x '/(test|tests|idlelib|locale|pip)/' "$library" "$folder/lib"
+}
+
 # Installs the oldest Python and packages that the client supports. They are inside the virtual
 # environment, and go with it.
 python_range() {
@@ -662,6 +673,7 @@ python_range() {
     {
         quiet_pip "$folder/bin/python" install --no-compile --no-deps -t "$folder/lts" \
             "${PYTHON_LTS[@]}" &&
+            python_bytecode &&
             python_wheels newest "$folder/bin/python" \
                 "$(grep ^pydantic== clients/python/requirements.txt)" &&
             python_wheels oldest "$oldest" $PYDANTIC_OLDEST

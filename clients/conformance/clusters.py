@@ -35,7 +35,8 @@ PAUSE_MAX = 0.4
 # The tests start Python hundreds of times. Without a shared cache of compiled modules,
 # each start would take a second.
 os.environ.update(
-    PYTHONDONTWRITEBYTECODE="", PYTHONPYCACHEPREFIX=f"{REPOSITORY}/target/pycache"
+    PYTHONDONTWRITEBYTECODE="",
+    PYTHONPYCACHEPREFIX=f"{REPOSITORY}/.tools/python/pycache",
 )
 
 

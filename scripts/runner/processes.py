@@ -4,7 +4,7 @@ import os
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,6 +15,9 @@ CORES = len(os.sched_getaffinity(0))
 #: Raft leader that is starved of processor time loses its leadership.
 SLOTS_MIN = 2 * CORES
 SLOTS_MAX = 4 * CORES
+#: A browser keeps many threads busy. Several of them take nearly all processor time
+#: from a test with one thread, whose programs then do not start in time.
+BROWSERS_MAX = max(CORES // 2, 1)
 #: One more process starts if a third of a processor was idle during a sample this long.
 LOAD_SAMPLE_SECONDS = 0.5
 #: Time between SIGTERM and SIGKILL for a process that has exceeded its limit.
@@ -47,6 +50,10 @@ class TestProcess:
     slots: int = 1
     #: Parses the output into test results. None if the process runs a single test.
     read_results: Callable[[str], list[TestResult]] | None = None
+
+    @property
+    def uses_browser(self) -> bool:
+        return "browser" in self.placement.needs
 
 
 @dataclass(frozen=True)
@@ -128,6 +135,18 @@ class _LoadMeter:
         return self._idle_seconds - before > LOAD_SAMPLE_SECONDS / 3
 
 
+def take_next(
+    waiting: list[TestProcess], running: Iterable[TestProcess]
+) -> TestProcess | None:
+    """Removes and returns the first waiting process that may start now, if any."""
+    browsers = sum(process.uses_browser for process in running)
+
+    for index, process in enumerate(waiting):
+        if not process.uses_browser or browsers < BROWSERS_MAX:
+            return waiting.pop(index)
+    return None
+
+
 def run_processes(
     processes: list[TestProcess], *, alone: bool = False
 ) -> Iterator[Outcome]:
@@ -135,7 +154,7 @@ def run_processes(
 
     More processes start whenever a processor is idle. With `alone`, one runs at a time.
     """
-    waiting = list(reversed(processes))
+    waiting = list(processes)
     running: list[_RunningProcess] = []
     load = _LoadMeter()
 
@@ -146,8 +165,10 @@ def run_processes(
             if load.was_idle() and not alone:
                 slots = min(max(slots_used + 1, SLOTS_MIN), SLOTS_MAX)
 
-            while waiting and slots_used < slots:
-                process = waiting.pop()
+            while slots_used < slots:
+                process = take_next(waiting, (started.process for started in running))
+                if process is None:
+                    break
                 running.append(_RunningProcess(process))
                 slots_used += process.slots
 

@@ -4,10 +4,17 @@ import io
 import tempfile
 import unittest
 from contextlib import redirect_stdout
+from dataclasses import replace
 from pathlib import Path
 
 from runner import RunnerError
-from runner.processes import TestProcess, TestResult, run_processes
+from runner.processes import (
+    BROWSERS_MAX,
+    TestProcess,
+    TestResult,
+    run_processes,
+    take_next,
+)
 from runner.report import Report
 from runner.rust import Program
 from runner.selection import Selection
@@ -133,3 +140,16 @@ class ReportTest(unittest.TestCase):
 
     def test_run_without_a_test_fails(self) -> None:
         self.assertFalse(self.run_and_report()[0])
+
+
+class OrderTest(unittest.TestCase):
+    def test_browser_waits_for_other_browsers_and_lets_plain_tests_pass(self) -> None:
+        plain = TestProcess("core", "it", ["true"], Path("/"))
+        browser = replace(plain, placement=Placement(needs=frozenset({"browser"})))
+        running = [browser] * BROWSERS_MAX
+        waiting = [browser, plain]
+
+        self.assertEqual(take_next(waiting, running), plain)
+        self.assertIsNone(take_next(waiting, running))
+        self.assertEqual(take_next(waiting, [plain, *running[1:]]), browser)
+        self.assertEqual(waiting, [])

@@ -83,8 +83,7 @@ class Site:
             try:
                 with self.create_caller(worker) as caller:
                     first = caller.send_task("echo", ["ready"])
-                    eventually("it works", lambda: process.poll() or first.ready())
-                assert process.poll() is None, self.output()
+                    self._wait_for_first_result(process, first)
                 yield process
             finally:
                 process.terminate()
@@ -92,6 +91,17 @@ class Site:
                     process.wait(SOON)
                 finally:
                     process.kill()
+
+    def _wait_for_first_result(
+        self, worker: subprocess.Popen[bytes], result: Any
+    ) -> None:
+        """Fails with the worker's output if it ends, or does not run the task."""
+        try:
+            eventually("it works", lambda: worker.poll() is not None or result.ready())
+        except AssertionError as error:
+            error.add_note(self.output())
+            raise
+        assert worker.poll() is None, self.output()
 
     def run(self, code: str, **environment: str) -> subprocess.CompletedProcess[str]:
         """Runs code in a process that has imported the application."""
