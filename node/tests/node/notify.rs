@@ -42,7 +42,6 @@ async fn start_webhook_server<const N: usize>(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_webhook_is_notified_of_failure_and_recovery() {
-    // Like `main`. Another test may have installed it already.
     sched_trust::install_crypto_provider();
     let mut one = TestNode::start().await;
     let (url, mut received) =

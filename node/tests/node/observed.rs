@@ -15,7 +15,6 @@ type ReceivedRequest = (String, Vec<u8>);
 
 /// Starts a server that accepts all requests, and returns its address.
 async fn start_http_server() -> (String, UnboundedReceiver<ReceivedRequest>) {
-    // Like `main`. Another test may have installed it already.
     sched_trust::install_crypto_provider();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());

@@ -6,7 +6,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 
 fn client(rule: &str) -> Client {
-    // The first of many tests installs it for all.
     sched_trust::install_crypto_provider();
     cached_client(Some(rule.parse().unwrap())).unwrap()
 }

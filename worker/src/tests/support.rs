@@ -213,7 +213,6 @@ impl RunnerHarness {
         mail: MailOptions,
         engine: EngineChoice,
     ) -> Self {
-        // The first of many tests installs it for all.
         sched_trust::install_crypto_provider();
 
         let dir = tempfile::tempdir().unwrap();

@@ -33,7 +33,6 @@ fn contains(body: &[u8], part: &[u8]) -> bool {
 }
 
 async fn collector() -> (TcpListener, Tracer) {
-    // Another test may have installed it already.
     sched_trust::install_crypto_provider();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}/", listener.local_addr().unwrap());
