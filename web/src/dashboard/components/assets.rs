@@ -2,7 +2,7 @@
 //! headers.
 
 use std::io::{self, Write as _};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -11,9 +11,9 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use sched_core::hash;
 
-const STYLE: &str = include_str!("../style.css");
-const SCRIPT: &str = include_str!("../app.js");
-const ICON: &str = include_str!("../icon.svg");
+static STYLE: Asset = Asset::new("text/css; charset=utf-8", include_str!("../style.css"));
+static SCRIPT: Asset = Asset::new("text/javascript; charset=utf-8", include_str!("../app.js"));
+static ICON: Asset = Asset::new("image/svg+xml", include_str!("../icon.svg"));
 
 /// Content type of pages.
 pub(crate) const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
@@ -27,11 +27,29 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; worker-src 
                               style-src 'self'; img-src 'self'; connect-src 'self'; \
                               form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
+/// A file that is built into the program.
+struct Asset {
+    content_type: &'static str,
+    text: &'static str,
+    compressed: OnceLock<Option<Vec<u8>>>,
+}
+
+impl Asset {
+    const fn new(content_type: &'static str, text: &'static str) -> Self {
+        Self { content_type, text, compressed: OnceLock::new() }
+    }
+
+    /// Returns the text in gzip format. It is compressed only once, so the slowest level is cheap.
+    fn compressed(&self) -> Option<&[u8]> {
+        self.compressed.get_or_init(|| gzip(self.text, Compression::best()).ok()).as_deref()
+    }
+}
+
 /// Returns a hash of the assets. Asset URLs include it, so that browsers fetch the new files after
 /// an update.
 pub(crate) fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
-        let assets = [STYLE, SCRIPT, ICON].concat();
+        let assets = [STYLE.text, SCRIPT.text, ICON.text].concat();
         format!("{:016x}", hash::stable_hash(assets.as_bytes()))
     });
     &VERSION
@@ -39,12 +57,17 @@ pub(crate) fn version() -> &'static str {
 
 /// Serves the stylesheet, the script or the icon, depending on the request path.
 pub(crate) async fn get(request: Request) -> Response {
-    let (content_type, text) = match request.uri().path().rsplit('/').next() {
-        Some("style.css") => ("text/css; charset=utf-8", STYLE),
-        Some("app.js") => ("text/javascript; charset=utf-8", SCRIPT),
-        _ => ("image/svg+xml", ICON),
+    let asset = match request.uri().path().rsplit('/').next() {
+        Some("style.css") => &STYLE,
+        Some("app.js") => &SCRIPT,
+        _ => &ICON,
     };
-    let response = respond(StatusCode::OK, request.headers(), content_type, text.to_owned());
+
+    let type_header = (header::CONTENT_TYPE, asset.content_type);
+    let response = match asset.compressed().filter(|_| accepts_gzip(request.headers())) {
+        Some(bytes) => ([type_header, (header::CONTENT_ENCODING, "gzip")], bytes).into_response(),
+        None => ([type_header], asset.text).into_response(),
+    };
 
     // Browsers may cache the file forever, because its URL contains the version.
     let cache_header = [(header::CACHE_CONTROL, "public, max-age=31536000, immutable")];
@@ -59,15 +82,11 @@ pub(crate) fn respond(
     text: String,
 ) -> Response {
     let type_header = (header::CONTENT_TYPE, content_type);
-    let accepts_gzip = request_headers
-        .get(header::ACCEPT_ENCODING)
-        .and_then(|value| value.to_str().ok())
-        .is_some_and(|encodings| encodings.contains("gzip"));
-    if !accepts_gzip || text.len() < COMPRESSED_BYTES_MIN {
+    if !accepts_gzip(request_headers) || text.len() < COMPRESSED_BYTES_MIN {
         return (status, [type_header], text).into_response();
     }
 
-    match gzip(&text) {
+    match gzip(&text, Compression::fast()) {
         Ok(bytes) => {
             let encoding_header = (header::CONTENT_ENCODING, "gzip");
             (status, [type_header, encoding_header], bytes).into_response()
@@ -76,10 +95,17 @@ pub(crate) fn respond(
     }
 }
 
+fn accepts_gzip(request_headers: &HeaderMap) -> bool {
+    request_headers
+        .get(header::ACCEPT_ENCODING)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|encodings| encodings.contains("gzip"))
+}
+
 /// Compresses `text`. The encoder writes into memory, which cannot fail.
-fn gzip(text: &str) -> io::Result<Vec<u8>> {
+fn gzip(text: &str, level: Compression) -> io::Result<Vec<u8>> {
     let buffer = Vec::with_capacity(text.len() / 4);
-    let mut encoder = GzEncoder::new(buffer, Compression::fast());
+    let mut encoder = GzEncoder::new(buffer, level);
     encoder.write_all(text.as_bytes())?;
     encoder.finish()
 }
@@ -106,16 +132,12 @@ mod tests {
 
     #[test]
     fn the_script_stays_small() {
-        assert!(SCRIPT.lines().count() < 750, "{} lines", SCRIPT.lines().count());
-        let sent: usize = [STYLE, SCRIPT, ICON]
-            .into_iter()
-            .map(|text| {
-                let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-                encoder.write_all(text.as_bytes()).unwrap();
-                encoder.finish().unwrap().len()
-            })
-            .sum();
-        assert!(sent < 25_000, "{sent} bytes of the 40 KB for the first visit");
+        let lines = SCRIPT.text.lines().count();
+        assert!(lines < 750, "{lines} lines");
+
+        let sizes = [&STYLE, &SCRIPT, &ICON].map(|asset| asset.compressed().unwrap().len());
+        let sent: usize = sizes.iter().sum();
+        assert!(sent < 15_000, "{sent} bytes of the 40 KB for the first visit");
     }
 
     #[test]
