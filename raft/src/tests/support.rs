@@ -148,7 +148,7 @@ impl Node {
     }
 
     /// Binds the port of a stopped node, which the runtime releases soon.
-    pub(super) async fn bind_again(&self) -> TcpListener {
+    async fn bind_again(&self) -> TcpListener {
         wait_or_panic("the port to be free", async {
             loop {
                 match TcpListener::bind(self.address) {
