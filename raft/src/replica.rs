@@ -619,6 +619,11 @@ async fn build_core(
     let raft =
         Runtime::scope(options.seed, start).await.map_err(|error| faults.to_fatal_error(&error))?;
 
+    // The metrics of openraft 0.10.2 are empty until its own async task has run. That task
+    // publishes them before it answers a request. Without this wait, `forks` could find no voter
+    // to compare with, and a node from an old copy would vote unchecked.
+    raft.with_raft_state(|_| ()).await.map_err(|error| faults.to_fatal_error(&error))?;
+
     let (reads, read_receivers) = ReadQueues::new();
     let bootstrap = match identity.cluster {
         Some(cluster) => BootstrapState::Done { cluster },
