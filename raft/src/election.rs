@@ -17,6 +17,8 @@
 //! - While a vote is written to a slow disk, the election in progress is not disturbed.
 //! - A node that [stands still](crate::progress), or [may have forgotten](crate::forks) entries,
 //!   takes no part in elections.
+//! - A node that was the leader when it stopped asks for votes right after its start. So a cluster
+//!   whose nodes have all restarted waits for no timeout.
 //! - A leader stops its heartbeats if no quorum replies. Followers may be receiving the heartbeats
 //!   while their replies are lost, and stopping lets them elect a new leader.
 
@@ -104,6 +106,20 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
         }
 
         next_tick = Instant::now() + pause;
+    }
+}
+
+/// Makes a node that has just started ask for votes at once, if its last vote names it as the
+/// leader. That node has the longest log, and no other begins at the same time. If the others have
+/// elected a successor meanwhile, they deny the pre-vote, and nothing changes.
+pub(crate) fn skip_timeout_of_former_leader(core: &RaftGroup) {
+    let leader = core.timers.vote().filter(|vote| vote.is_committed());
+    let was_leader = leader.is_some_and(|vote| vote.leader_id().voted_for == core.node);
+
+    // The only voter never waits for a timeout.
+    let status = election_status(core);
+    if was_leader && status.may_lead && !status.is_only_voter {
+        core.timers.skip_timeout.notify_one();
     }
 }
 
@@ -214,10 +230,14 @@ pub(crate) fn is_quorum(nodes: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> 
 
 /// Answers whether this node would vote for the candidate. Terms are not compared, because the
 /// candidate learns of any higher term in the real election.
-pub(crate) fn answer_pre_vote(
+pub(crate) async fn answer_pre_vote(
     core: &RaftGroup,
     request: &VoteRequest<TypeConfig>,
 ) -> VoteResponse<TypeConfig> {
+    // Nodes that have started together end their checks together. A denial just before would cost
+    // the candidate a whole timeout.
+    core.forks.wait_until_checked().await;
+
     let mut reply = denied_vote_response(core);
     let candidate_lacks_entries = request.last_log_id < reply.last_log_id;
     reply.vote_granted = core.timers.may_join_election()

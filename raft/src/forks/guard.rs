@@ -1,14 +1,13 @@
 //! The state behind [`crate::forks`]: whom this node may help to elect, and whether it must give up
 //! its data. This module sends nothing, and `forks` explains the rules.
 
-use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::types::{LogId, log_id_term};
 
 pub(crate) struct ForkGuard {
-    standing: Mutex<Standing>,
+    standing: watch::Sender<Standing>,
     /// Notified when a message suggests that this node and a peer have forked.
     pub(crate) suspicion: Notify,
     /// Cancelled once this node's data is marked as forked.
@@ -43,18 +42,25 @@ impl ForkGuard {
     pub(crate) fn new(is_rebuilding: bool) -> Self {
         let standing = if is_rebuilding { Standing::Rebuilding } else { Standing::Unchecked };
         Self {
-            standing: Mutex::new(standing),
+            standing: watch::Sender::new(standing),
             suspicion: Notify::new(),
             overruled: CancellationToken::new(),
         }
     }
 
     pub(crate) fn standing(&self) -> Standing {
-        *self.standing.lock()
+        *self.standing.borrow()
     }
 
     pub(crate) fn set_standing(&self, standing: Standing) {
-        *self.standing.lock() = standing;
+        self.standing.send_replace(standing);
+    }
+
+    /// Waits until this node has asked the other voters, as it does after each start.
+    pub(crate) async fn wait_until_checked(&self) {
+        let mut standing = self.standing.subscribe();
+        // The wait fails only without a sender, which is `self`.
+        let _ = standing.wait_for(|standing| *standing != Standing::Unchecked).await;
     }
 
     pub(crate) fn is_rebuilding(&self) -> bool {

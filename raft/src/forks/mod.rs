@@ -38,8 +38,8 @@ use crate::core::RaftGroup;
 use crate::forks::guard::{Floor, Standing, contradicts};
 use crate::net::wire;
 use crate::proposer::{self, ProposalSource};
-use crate::reads;
 use crate::types::{LogId, MemberInfo, TypeConfig};
+use crate::{election, reads};
 
 /// Timeout for a voter's reply at the start. A voter that is down delays an election this long.
 const FIRST_COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,6 +59,7 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
     if !core.forks.is_rebuilding() {
         let floor = compare_with_voters(&core, FIRST_COMPARISON_TIMEOUT).await;
         core.forks.set_standing(Standing::Checked(floor));
+        election::skip_timeout_of_former_leader(&core);
     }
 
     tokio::join!(confirm_standing(&core), compare_regularly(&core));

@@ -256,7 +256,7 @@ impl peer::peer_server::Peer for Service {
     async fn pre_vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
         let (core, request) = self.accept(request, |request| &request.route)?;
         let request = wire::decode_vote_request(&request)?;
-        let reply = election::answer_pre_vote(&core, &request);
+        let reply = election::answer_pre_vote(&core, &request).await;
         Ok(Response::new(wire::encode_vote_reply(&reply)))
     }
 

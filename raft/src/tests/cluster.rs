@@ -4,8 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use openraft::raft::VoteRequest;
+use openraft::storage::RaftLogStorage;
+
 use super::support::*;
-use crate::{CommandOrigin, ProposeError};
+use crate::types::Vote;
+use crate::{CommandOrigin, ProposeError, election};
 
 fn keep_default_options(_: &mut crate::Options) {}
 
@@ -260,5 +264,68 @@ async fn effects_reach_every_node() {
         })
         .await;
     }
+    cluster.stop_all().await;
+}
+
+/// Makes the election timeout longer than any test.
+fn disable_election_timeout(options: &mut crate::Options) {
+    options.election_timeout_ms_min = 3_600_000;
+    options.election_timeout_ms_max = 7_200_000;
+}
+
+/// Returns a cluster of three stopped nodes, and their indexes with the last leader at the end.
+async fn stopped_cluster() -> (Cluster, [usize; 3]) {
+    let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
+    for node in &cluster.nodes {
+        wait_until_readable(node.replica()).await;
+    }
+
+    let leader = cluster.leader().await;
+    let order = [(leader + 1) % 3, (leader + 2) % 3, leader];
+    for node in order {
+        cluster.stop(node).await;
+    }
+    (cluster, order)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn former_leader_needs_no_election_timeout_after_a_restart_of_all() {
+    let (mut cluster, order @ [.., former_leader]) = stopped_cluster().await;
+
+    for node in order {
+        cluster.nodes[node].start(disable_election_timeout).await;
+    }
+
+    assert_eq!(cluster.leader().await, former_leader);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pre_vote_waits_until_the_voter_has_compared_itself_with_the_others() {
+    let (mut cluster, [voter, slow_node, _]) = stopped_cluster().await;
+
+    // A node binds its port before it opens its data, so the voter waits for its reply.
+    let _silent_port = cluster.nodes[slow_node].bind_again().await;
+    let core = cluster.nodes[voter].start(disable_election_timeout).await.core().clone();
+
+    let former_leader = *core.timers.vote().unwrap().leader_id();
+    let vote = Vote::new(former_leader.term + 1, former_leader.voted_for);
+    let last_log = core.log.clone().get_log_state().await.unwrap().last_log_id;
+    let reply = election::answer_pre_vote(&core, &VoteRequest::new(vote, last_log)).await;
+
+    assert!(reply.vote_granted);
+    drop(core);
+    cluster.stop_all().await;
+}
+
+// On one thread, no other async task runs between the end of the start and the assertion.
+#[tokio::test(flavor = "current_thread")]
+async fn replica_knows_its_voters_as_soon_as_it_has_started() {
+    let (mut cluster, [node, ..]) = stopped_cluster().await;
+
+    let replica = cluster.nodes[node].start(disable_election_timeout).await;
+
+    assert_eq!(replica.core().membership().voter_ids().count(), 3);
+    drop(replica);
     cluster.stop_all().await;
 }

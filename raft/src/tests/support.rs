@@ -148,7 +148,7 @@ impl Node {
     }
 
     /// Binds the port of a stopped node, which the runtime releases soon.
-    async fn bind_again(&self) -> TcpListener {
+    pub(super) async fn bind_again(&self) -> TcpListener {
         wait_or_panic("the port to be free", async {
             loop {
                 match TcpListener::bind(self.address) {
