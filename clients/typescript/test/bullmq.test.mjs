@@ -362,6 +362,57 @@ test("the job that a scheduler starts at once counts against its limit", async (
   assert.deepEqual([task.runs_created, task.document.schedule.count], [1, 2]);
 });
 
+test("a scheduler ends at its limit, and can then be added again", async (t) => {
+  const lab = new Lab(t, layer);
+  const completed = record(
+    lab.work(async () => {}),
+    "completed",
+  );
+
+  for (const round of [1, 2]) {
+    const before = completed.length;
+    await lab.queue.upsertJobScheduler("tick", { every: 1000, limit: 2 });
+    await eventually(async () => !(await lab.queue.getJobScheduler("tick")));
+    await eventually(() => completed.length > before);
+    await lab.settle();
+
+    // A time is skipped while the job before it still waits, so there may be fewer jobs.
+    assert.ok(completed.length <= 2 * round, `${completed.length} jobs in round ${round}`);
+  }
+});
+
+test("a scheduler with a limit of one exists while its job waits for a worker", async (t) => {
+  const lab = new Lab(t, layer);
+  const upsert = () => lab.queue.upsertJobScheduler("once", { every: 86_400_000, limit: 1 });
+  const name = encodeURIComponent(`bull-${lab.name}/process/once`);
+
+  await upsert();
+  const first = await operator.request("GET", `/tasks/${name}`);
+  await upsert();
+  const second = await operator.request("GET", `/tasks/${name}`);
+
+  assert.deepEqual([second.id, second.runs_created], [first.id, 1]);
+  assert.equal(await lab.queue.removeJobScheduler("once"), true);
+});
+
+test("a scheduler that ends before its second time is gone after its end date", async (t) => {
+  const lab = new Lab(t, layer);
+  const completed = record(
+    lab.work(async () => {}),
+    "completed",
+  );
+
+  const endDate = Date.now() + 3_600_000;
+  await lab.queue.upsertJobScheduler("once", { every: 86_400_000, endDate });
+  await eventually(() => completed.length === 1);
+  await lab.settle();
+  assert.equal((await lab.queue.getJobSchedulers()).length, 1);
+
+  const { now } = Date;
+  t.mock.method(Date, "now", () => now() + 3_600_000);
+  await eventually(async () => (await lab.queue.getJobSchedulers()).length === 0);
+});
+
 test("retryJobs names the jobs that it has left failed", async (t) => {
   const lab = new Lab(t, layer);
   const options = { deduplication: { id: "report" } };

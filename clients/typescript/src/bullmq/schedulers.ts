@@ -236,16 +236,17 @@ export class Schedulers {
 
     const next = task.next_run ? Date.parse(task.next_run) : undefined;
     const { definition } = payload;
+    const schedule = document?.schedule;
 
-    // A scheduler whose only job starts at once has a manual task, which never ends.
-    const hasRunOnlyJob = definition.repeat.limit === 1 && task.runs_created > 0;
-    const isActive = !task.ended_at && !hasRunOnlyJob;
+    // A scheduler whose only job starts at once has a manual task, which never ends by itself.
+    const hasRun = task.runs_created > 0 && task.live.length === 0;
+    const hasTimeLeft = definition.repeat.limit !== 1 && !hasEnded(definition.repeat);
+    const isActive = schedule?.manual ? !hasRun || hasTimeLeft : !task.ended_at;
 
     // A start date may have passed since the upsert, and its schedule then has the first job.
     const createdAt = Date.parse(task.created_at);
     const lacksFirstJob = task.runs_created === 0 && runsAtOnce(definition, createdAt);
 
-    const schedule = document?.schedule;
     return { taskId: task.id, definition, schedule, next, isActive, lacksFirstJob };
   }
 
