@@ -64,9 +64,13 @@ pub(crate) async fn get(request: Request) -> Response {
     };
 
     let type_header = (header::CONTENT_TYPE, asset.content_type);
-    let response = match asset.compressed().filter(|_| accepts_gzip(request.headers())) {
-        Some(bytes) => ([type_header, (header::CONTENT_ENCODING, "gzip")], bytes).into_response(),
-        None => ([type_header], asset.text).into_response(),
+    let response = if accepts_gzip(request.headers())
+        && let Some(bytes) = asset.compressed()
+    {
+        let encoding_header = (header::CONTENT_ENCODING, "gzip");
+        ([type_header, encoding_header], bytes).into_response()
+    } else {
+        ([type_header], asset.text).into_response()
     };
 
     // Browsers may cache the file forever, because its URL contains the version.
@@ -128,6 +132,8 @@ pub(crate) async fn add_security_headers(mut response: Response) -> Response {
 
 #[cfg(test)]
 mod tests {
+    use axum::body::{Body, to_bytes};
+
     use super::*;
 
     #[test]
@@ -138,6 +144,22 @@ mod tests {
         let sizes = [&STYLE, &SCRIPT, &ICON].map(|asset| asset.compressed().unwrap().len());
         let sent: usize = sizes.iter().sum();
         assert!(sent < 15_000, "{sent} bytes of the 40 KB for the first visit");
+    }
+
+    #[tokio::test]
+    async fn assets_are_compressed_if_the_browser_can_read_them() {
+        for (accepted, expected_encoding, expected_body) in [
+            ("gzip, br", Some("gzip"), SCRIPT.compressed().unwrap()),
+            ("identity", None, SCRIPT.text.as_bytes()),
+        ] {
+            let request = Request::get("/app.js").header(header::ACCEPT_ENCODING, accepted);
+            let (head, body) = get(request.body(Body::empty()).unwrap()).await.into_parts();
+
+            let encoding = head.headers.get(header::CONTENT_ENCODING);
+            assert_eq!(encoding.map(|value| value.to_str().unwrap()), expected_encoding);
+            assert_eq!(head.headers[header::CONTENT_TYPE], SCRIPT.content_type);
+            assert_eq!(to_bytes(body, usize::MAX).await.unwrap(), expected_body);
+        }
     }
 
     #[test]
