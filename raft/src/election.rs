@@ -17,8 +17,8 @@
 //! - While a vote is written to a slow disk, the election in progress is not disturbed.
 //! - A node that [stands still](crate::progress), or [may have forgotten](crate::forks) entries,
 //!   takes no part in elections.
-//! - A node that was the leader when it stopped asks for votes right after its start. So a cluster
-//!   whose nodes have all restarted waits for no timeout.
+//! - A node that was the leader when it stopped asks for votes once, right after its start. If a
+//!   quorum is up by then, a cluster whose nodes have all restarted waits for no timeout.
 //! - A leader stops its heartbeats if no quorum replies. Followers may be receiving the heartbeats
 //!   while their replies are lost, and stopping lets them elect a new leader.
 
@@ -33,7 +33,7 @@ use openraft::network::RPCOption;
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{RaftNetworkV2, ServerState};
 use sched_core::hash::stable_hash;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::core::RaftGroup;
 use crate::forks::guard::contradicts;
@@ -197,7 +197,7 @@ async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
     let last_log = core.raft.data_metrics().borrow_watched().last_log;
     let vote = Vote::new(term.saturating_add(1), core.node);
     let request = VoteRequest::<TypeConfig>::new(vote, last_log);
-    let timeout = core.timers.spread.start * TIMEOUT_FACTOR_MAX;
+    let timeout = pre_vote_timeout(core);
 
     // Ask all other voters at the same time.
     let mut replies = FuturesUnordered::new();
@@ -223,6 +223,11 @@ async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
     Some(term)
 }
 
+/// Returns how long a candidate waits for the reply to a pre-vote.
+fn pre_vote_timeout(core: &RaftGroup) -> Duration {
+    core.timers.spread.start * TIMEOUT_FACTOR_MAX
+}
+
 /// Whether `nodes` include a majority of each set of voters. A joint consensus has several sets.
 pub(crate) fn is_quorum(nodes: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
     voter_sets.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
@@ -235,8 +240,8 @@ pub(crate) async fn answer_pre_vote(
     request: &VoteRequest<TypeConfig>,
 ) -> VoteResponse<TypeConfig> {
     // Nodes that have started together end their checks together. A denial just before would cost
-    // the candidate a whole timeout.
-    core.forks.wait_until_checked().await;
+    // the candidate a whole timeout. A check that outlasts the candidate's wait ends in a denial.
+    let _ = timeout(pre_vote_timeout(core), core.forks.wait_until_checked()).await;
 
     let mut reply = denied_vote_response(core);
     let candidate_lacks_entries = request.last_log_id < reply.last_log_id;

@@ -8,6 +8,8 @@ use openraft::raft::VoteRequest;
 use openraft::storage::RaftLogStorage;
 
 use super::support::*;
+use crate::core::RaftGroup;
+use crate::forks::guard::Standing;
 use crate::types::Vote;
 use crate::{CommandOrigin, ProposeError, election};
 
@@ -308,14 +310,32 @@ async fn pre_vote_waits_until_the_voter_has_compared_itself_with_the_others() {
     let _silent_port = cluster.nodes[slow_node].bind_again().await;
     let core = cluster.nodes[voter].start(disable_election_timeout).await.core().clone();
 
+    assert!(grants_pre_vote_to_former_leader(&core).await);
+    drop(core);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pre_vote_is_denied_if_the_comparison_never_ends() {
+    let (mut cluster, [voter, ..]) = stopped_cluster().await;
+    let core = cluster.nodes[voter].start(keep_default_options).await.core().clone();
+
+    // The comparison runs only once, so nothing changes this standing again.
+    core.forks.wait_until_checked().await;
+    core.forks.set_standing(Standing::Unchecked);
+
+    assert!(!grants_pre_vote_to_former_leader(&core).await);
+    drop(core);
+    cluster.stop_all().await;
+}
+
+/// Asks a voter for a pre-vote in the name of its last leader, with a log that equals its own.
+async fn grants_pre_vote_to_former_leader(core: &RaftGroup) -> bool {
     let former_leader = *core.timers.vote().unwrap().leader_id();
     let vote = Vote::new(former_leader.term + 1, former_leader.voted_for);
     let last_log = core.log.clone().get_log_state().await.unwrap().last_log_id;
-    let reply = election::answer_pre_vote(&core, &VoteRequest::new(vote, last_log)).await;
 
-    assert!(reply.vote_granted);
-    drop(core);
-    cluster.stop_all().await;
+    election::answer_pre_vote(core, &VoteRequest::new(vote, last_log)).await.vote_granted
 }
 
 // On one thread, no other async task runs between the end of the start and the assertion.
