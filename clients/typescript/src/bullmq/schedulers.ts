@@ -21,7 +21,7 @@ import {
   toName,
 } from "./options.js";
 import type { JobArguments } from "./records.js";
-import { cluster, mapInGroups, type QueueStore, TASK_SUFFIX } from "./store.js";
+import { cluster, mapInGroups, type QueueStore, TASK_SUFFIX, type TaskDetails } from "./store.js";
 import { unsupported } from "./unsupported.js";
 
 /** BullMQ runs the job that was due in an outage, however late that is. */
@@ -238,10 +238,7 @@ export class Schedulers {
     const { definition } = payload;
     const schedule = document?.schedule;
 
-    // A scheduler whose only job starts at once has a manual task, which never ends by itself.
-    const hasRun = task.runs_created > 0 && task.live.length === 0;
-    const hasTimeLeft = definition.repeat.limit !== 1 && !hasEnded(definition.repeat);
-    const isActive = schedule?.manual ? !hasRun || hasTimeLeft : !task.ended_at;
+    const isActive = schedule?.manual ? isManualTaskActive(task, definition) : !task.ended_at;
 
     // A start date may have passed since the upsert, and its schedule then has the first job.
     const createdAt = Date.parse(task.created_at);
@@ -273,6 +270,18 @@ interface StoredScheduler {
 
   /** Whether its first job was due at once, and has not been started. */
   lacksFirstJob: boolean;
+}
+
+/**
+ * Whether a scheduler whose only job starts at once still exists. It has a manual task, which never
+ * ends by itself.
+ */
+function isManualTaskActive(task: TaskDetails, { repeat }: Definition): boolean {
+  const hasRun = task.runs_created > 0 && task.live.length === 0;
+  if (!hasRun) {
+    return true;
+  }
+  return repeat.limit !== 1 && !hasEnded(repeat);
 }
 
 function hasEnded({ endDate }: RepeatOptions): boolean {

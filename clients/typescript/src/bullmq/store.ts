@@ -66,7 +66,7 @@ const RUN_STATES: Record<JobState, string[]> = {
   failed: ["failed", "lost"],
 };
 
-type TaskDetails = components["schemas"]["TaskDetails"];
+export type TaskDetails = components["schemas"]["TaskDetails"];
 type Query = Record<string, string | string[]>;
 
 /** A job as the cluster has it. */
