@@ -30,6 +30,7 @@ pub(crate) struct Records {
     pub(crate) tasks: BTreeMap<u64, v1::Task>,
     pub(crate) runs: BTreeMap<(u64, u64), v1::Run>,
     ledger: Vec<v1::LedgerLine>,
+    policy_defaults: Vec<v1::Param>,
 }
 
 impl Records {
@@ -94,6 +95,7 @@ impl Fixture {
         fixture.script(|records, request: v1::GetTaskRequest| v1::GetTaskReply {
             task: Some(records.task(request.task).clone()),
             ledger: records.ledger.clone(),
+            policy_defaults: records.policy_defaults.clone(),
         });
         fixture.script(|records, _: v1::ListTasksRequest| v1::ListTasksReply {
             tasks: records.tasks.values().cloned().collect(),
@@ -249,7 +251,9 @@ pub(crate) async fn full_cluster() -> Fixture {
 
     {
         let mut state = cluster.state();
-        populate_task(state.tasks.get_mut(&1).expect("just enqueued"));
+        let task = state.tasks.get_mut(&1).expect("just enqueued");
+        populate_task(task);
+        state.policy_defaults = built_in_defaults_of(task);
         state.runs = [((1, 2), full_run()), ((1, 3), pending_run())].into();
         state.ledger = vec![v1::LedgerLine {
             at_unix_ms: BASE_TIME_MS + 61_000,
@@ -488,12 +492,14 @@ pub(crate) fn audit_lines() -> Vec<v1::AuditLine> {
     ]
 }
 
-fn populate_task(task: &mut v1::Task) {
+fn built_in_defaults_of(task: &v1::Task) -> Vec<v1::Param> {
     let spec = from_wire::task_spec(task.spec.clone().unwrap_or_default(), Timestamp::EPOCH)
         .expect("a task");
     let policy = validate::validate_task_spec(&spec, &Policy::default()).expect("valid");
-    task.policy_defaults = to_wire::policy_defaults(&spec, &policy);
+    to_wire::policy_defaults(&spec, &policy)
+}
 
+fn populate_task(task: &mut v1::Task) {
     task.state = v1::TaskState::Running.into();
     task.generation = 4;
     task.periodic = true;

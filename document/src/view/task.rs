@@ -30,7 +30,7 @@ impl TaskDetails {
         let task = reply.task.unwrap_or_default();
         Self {
             document: decode_task_spec(&task).map(|spec| Document::from_spec(&spec)),
-            policy_defaults: params_by_key(&task.policy_defaults),
+            policy_defaults: params_by_key(&reply.policy_defaults),
             task,
             ledger: reply.ledger,
         }

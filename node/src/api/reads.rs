@@ -151,7 +151,8 @@ pub(crate) fn progress(term: Option<&LeaderTerm>, run: &Run) -> Option<v1::Progr
     term?.registry.progress(run.id, token, session)
 }
 
-/// Returns a task with its ledger and its next occurrence. A job also gets its figures.
+/// Returns a task with its ledger, its next occurrence and the defaults of its policies. A job also
+/// gets its figures.
 pub(crate) async fn get_task(
     api: &CallerApi,
     request: v1::GetTaskRequest,
@@ -170,8 +171,12 @@ pub(crate) async fn get_task(
         reader.add_history(&view, id, job).or_stop();
     }
 
-    let task = v1::Task { job, ..task_to_wire(&view, &access, id, &task, &status).or_stop() };
-    Ok(v1::GetTaskReply { task: Some(with_next_occurrence(task, ahead)), ledger })
+    let wire = v1::Task { job, ..task_to_wire(&view, &access, id, &task, &status).or_stop() };
+    Ok(v1::GetTaskReply {
+        task: Some(with_next_occurrence(wire, ahead)),
+        ledger,
+        policy_defaults: to_wire::policy_defaults(&task.spec, &status.policy),
+    })
 }
 
 /// Returns the lines of a task's ledger, which records what became of its occurrences, newest

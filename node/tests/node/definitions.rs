@@ -29,11 +29,15 @@ impl TestNode {
         self.call(trigger_request(id, Vec::new())).await.unwrap();
         self.wait_run(id, number).await
     }
+
+    async fn task_details(&self, id: u64) -> v1::GetTaskReply {
+        self.call(v1::GetTaskRequest { task: task_ref(id) }).await.unwrap()
+    }
 }
 
 /// Returns the value that a policy got from the cluster.
-fn policy_default<'a>(task: &'a v1::Task, name: &str) -> Option<&'a str> {
-    let found = task.policy_defaults.iter().find(|param| param.key == name);
+fn policy_default<'a>(details: &'a v1::GetTaskReply, name: &str) -> Option<&'a str> {
+    let found = details.policy_defaults.iter().find(|param| param.key == name);
     found.map(|param| param.value.as_str())
 }
 
@@ -52,9 +56,9 @@ async fn defaults_are_resolved_when_a_task_is_accepted() {
     own.policy = vec![v1::Param::new("priority", "0"), v1::Param::new("time_limit", "none")];
     let own = one.submit(own).await.unwrap().id;
     one.set_config(&[], &["tries", "priority"]).await.unwrap();
-    let before = one.task(before).await;
-    let after = one.task(after).await;
-    let own = one.task(own).await;
+    let before = one.task_details(before).await;
+    let after = one.task_details(after).await;
+    let own = one.task_details(own).await;
     assert_eq!(
         [&before, &after, &own].map(|task| policy_default(task, "tries")),
         [Some("1"), Some("3"), Some("3")],
@@ -65,7 +69,7 @@ async fn defaults_are_resolved_when_a_task_is_accepted() {
         [Some("7"), Some("1h")]
     );
     assert_eq!(["priority", "time_limit"].map(|name| policy_default(&own, name)), [None; 2]);
-    let stated = own.spec.unwrap().policy;
+    let stated = own.task.unwrap().spec.unwrap().policy;
     assert!(stated.contains(&v1::Param::new("time_limit", "none")), "{stated:?}");
     for (pairs, unset, part) in [
         (&[("task_max_tries", "3")][..], &[][..], "Known are"),
@@ -108,9 +112,10 @@ async fn an_update_requires_the_current_generation_and_keeps_unset_policies() {
     ] {
         assert_eq!(one.client.update(request).await.unwrap_err().code(), code);
     }
-    let task = one.task(id).await;
+    let details = one.task_details(id).await;
+    let generation = details.task.as_ref().unwrap().generation;
     assert_eq!(
-        (task.generation, policy_default(&task, "tries")),
+        (generation, policy_default(&details, "tries")),
         (2, Some("2")),
         "the repeat got the stored reply; the default is from the time of submission"
     );

@@ -290,7 +290,6 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         closed_by: None,
         next_open_unix_ms: None,
         next_needs: None,
-        policy_defaults: policy_defaults(&task.spec, &status.policy),
         by: task.by.clone(),
         recent: recent_outcomes.map(|outcome| occurrence_outcome(outcome).into()).collect(),
         finished_at_unix_ms: status.recent.finished_at.map(Timestamp::as_millis),
