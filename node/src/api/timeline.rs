@@ -183,7 +183,8 @@ impl TimelineRows {
         if past.order.len() > INDEX_PAGE_SIZE {
             // There may be too many tasks to read. Move the tasks that have run only once to the
             // end of the list, so that one-time tasks do not displace recurring tasks.
-            past.order.sort_by_key(|id| past.rows[id].runs.iter().all(|run| run.number == 1));
+            let has_run_once = |id: &TaskId| past.rows[id].runs.iter().all(|run| run.number == 1);
+            past.order.sort_by_cached_key(has_run_once);
         }
         Ok(past)
     }
