@@ -222,3 +222,17 @@ fn failing_task_leads_the_page_tasks_and_stays_off_the_page_cluster() {
         Ok(())
     });
 }
+
+#[test]
+fn page_tasks_does_not_deny_tasks_without_a_name() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        cluster.enqueue(&["--in", "1h", "--sample", "ok"]).await?;
+
+        let (_, page) = cluster.nodes[0].get("/ui/tasks").await?;
+        ensure!(page.contains("The other tabs also list tasks without one."), "{page}");
+
+        let (_, page) = cluster.nodes[0].get("/ui/tasks?show=due").await?;
+        ensure!(!page.contains("card empty"), "{page}");
+        Ok(())
+    });
+}

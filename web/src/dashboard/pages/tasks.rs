@@ -51,6 +51,8 @@ struct Page {
     rows: Vec<TaskRow>,
     has_hosts: bool,
     has_exact_count: bool,
+    /// Whether the cluster may have tasks that this tab leaves out because they have no name.
+    may_omit_unnamed_tasks: bool,
     all_count: String,
     more: Html,
 }
@@ -117,6 +119,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
         rows,
         has_hosts: reply.tasks.iter().any(|task| task.host().is_some()),
         has_exact_count: total.is_some(),
+        may_omit_unnamed_tasks: !fields.has("show") && (status.counts_hidden || status.tasks > 0),
         all_count: match total {
             Some(total) => format_number(total),
             None => format!("the first {}", format_number(tasks_max)),
