@@ -12,8 +12,9 @@
 //!   a new term only if a quorum agrees.
 //! - Time in which this node did not run does not count towards a timeout, because the leader's
 //!   messages may be waiting in a socket.
-//! - All timeouts double when they prove too short, up to [`TIMEOUT_FACTOR_MAX`], and halve after
-//!   15 s without trouble.
+//! - All timeouts double when they prove too short, up to
+//!   [`TIMEOUT_FACTOR_MAX`](crate::timers::TIMEOUT_FACTOR_MAX), and halve after 15 s without
+//!   trouble.
 //! - While a vote is written to a slow disk, the election in progress is not disturbed.
 //! - A node that [stands still](crate::progress), or [may have forgotten](crate::forks) entries,
 //!   takes no part in elections.
@@ -37,7 +38,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::core::RaftGroup;
 use crate::forks::guard::contradicts;
-use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
+use crate::timers::ElectionTimers;
 use crate::types::{LogId, TypeConfig, Vote};
 
 /// Drives heartbeats and elections until the replica stops. At each tick, which comes once per
@@ -197,7 +198,7 @@ async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
     let last_log = core.raft.data_metrics().borrow_watched().last_log;
     let vote = Vote::new(term.saturating_add(1), core.node);
     let request = VoteRequest::<TypeConfig>::new(vote, last_log);
-    let timeout = pre_vote_timeout(core);
+    let timeout = core.timers.pre_vote_timeout();
 
     // Ask all other voters at the same time.
     let mut replies = FuturesUnordered::new();
@@ -223,11 +224,6 @@ async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
     Some(term)
 }
 
-/// Returns how long a candidate waits for the reply to a pre-vote.
-fn pre_vote_timeout(core: &RaftGroup) -> Duration {
-    core.timers.spread.start * TIMEOUT_FACTOR_MAX
-}
-
 /// Whether `nodes` include a majority of each set of voters. A joint consensus has several sets.
 pub(crate) fn is_quorum(nodes: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
     voter_sets.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
@@ -241,7 +237,7 @@ pub(crate) async fn answer_pre_vote(
 ) -> VoteResponse<TypeConfig> {
     // Nodes that have started together end their checks together. A denial just before would cost
     // the candidate a whole timeout. A check that outlasts the candidate's wait ends in a denial.
-    let _ = timeout(pre_vote_timeout(core), core.forks.wait_until_checked()).await;
+    let _ = timeout(core.timers.pre_vote_timeout(), core.forks.wait_until_checked()).await;
 
     let mut reply = denied_vote_response(core);
     let candidate_lacks_entries = request.last_log_id < reply.last_log_id;

@@ -175,6 +175,11 @@ impl ElectionTimers {
         self.spread.start * self.current_state().factor
     }
 
+    /// Returns how long a candidate waits for the reply to a pre-vote.
+    pub(crate) fn pre_vote_timeout(&self) -> Duration {
+        self.spread.start * TIMEOUT_FACTOR_MAX
+    }
+
     /// Returns an upper bound on how long any node waits to hear from its leader.
     pub(crate) fn leader_timeout_max(&self) -> Duration {
         2 * self.spread.end * TIMEOUT_FACTOR_MAX
