@@ -10,7 +10,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 ./setup.sh build
 export PGO=${PGO:-0}
 
-# This takes longer than a part may. The part `build` then finds the programs up to date.
+# The part `build` may have passed without PGO. It is stale once the programs differ, and then finds
+# them up to date.
 if [ "$PGO" != 0 ] && [[ " $* " != *" --status "* ]]; then
     ./release.sh
 fi

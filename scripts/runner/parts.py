@@ -35,6 +35,9 @@ class Part:
     tests_programs: bool = True
     #: Whether it needs the whole machine.
     is_alone: bool = False
+    #: Whether it only compiles. It then has no time limit: the machine's speed decides
+    #: how long it takes, and cargo keeps its progress through an interruption.
+    only_compiles: bool = False
     #: Parts that must pass before this part starts, apart from `build`.
     after: list[str] = field(default_factory=list)
     #: Parts of `scripts/setup.sh` that it needs.
@@ -183,6 +186,7 @@ PARTS = [
         PROGRAM_SOURCES,
         tests_programs=False,
         is_alone=True,
+        only_compiles=True,
     ),
     Part(
         "optimised-tests",
@@ -190,6 +194,7 @@ PARTS = [
         RUST_SOURCES,
         tests_programs=False,
         is_alone=True,
+        only_compiles=True,
     ),
     Part(
         "drivers",
@@ -197,6 +202,7 @@ PARTS = [
         RUST_SOURCES,
         tests_programs=False,
         is_alone=True,
+        only_compiles=True,
     ),
     Part(
         "package",

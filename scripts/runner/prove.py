@@ -65,10 +65,13 @@ class RunningPart:
             )
 
     def poll(self, seconds_max: float) -> Record | None:
-        """Returns the record once the part has ended. Stops it after `seconds_max`."""
+        """Returns the record once the part has ended.
+
+        Stops the part after `seconds_max`, unless it only compiles.
+        """
         seconds = time.monotonic() - self._started
         if self._process.poll() is None:
-            if seconds < seconds_max:
+            if seconds < seconds_max or self.part.only_compiles:
                 return None
             self.stop()
             return self._record(False, seconds, "stopped at its time limit")

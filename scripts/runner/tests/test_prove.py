@@ -12,7 +12,7 @@ from pathlib import Path
 from runner import REPOSITORY, RunnerError, rust
 from runner.libraries import PYTEST_SUITES
 from runner.parts import PARTS, Part
-from runner.prove import Prover, select_parts
+from runner.prove import Prover, RunningPart, select_parts
 from runner.records import Records
 from runner.selection import Selection
 from runner.tiers import Tier
@@ -121,6 +121,13 @@ class ProveTest(unittest.TestCase):
         ]
         self.prove(seconds_max=0)
         self.assertEqual(self.statuses(), "failed")
+
+    def test_part_that_only_compiles_has_no_time_limit(self) -> None:
+        part = shell_part("build", "exec sleep 600", ["source"], only_compiles=True)
+        running = RunningPart(part, self.top, Records(self.top, [part]), seed=1)
+        self.addCleanup(running.stop)
+
+        self.assertIsNone(running.poll(seconds_max=0))
 
     def test_interrupted_call_keeps_the_parts_that_have_passed(self) -> None:
         script = "[ -e once ] || { touch once; kill -INT $PPID; exec sleep 600; }"
