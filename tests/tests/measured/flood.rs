@@ -35,8 +35,9 @@ const VALUE_BYTES: usize = 64_000;
 /// Longest time from the submission of another namespace's task until its end.
 const OTHER_TASK_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Factor by which the leader's memory may grow.
-const MEMORY_GROWTH_MAX: f64 = 3.0;
+/// How much the leader's memory may grow: the default of its setting `memory`. A factor would
+/// depend on the build, because a new node holds little besides its own code.
+const MEMORY_GROWTH_MIB_MAX: f64 = 160.0;
 
 /// A disk with more free space than this holds little besides the ballast.
 const FLOODED_FREE_MIB_MAX: u64 = 920;
@@ -140,6 +141,7 @@ fn run_flood(flood: Flood) {
         };
 
         let peak_mib = procfs::peak_resident_mib(pid)?;
+        let growth_mib = peak_mib - before_mib;
         println!(
             "{flood:?}: at least {free_mib_min} MiB free; the other task took at most {slowest:?}; \
              the leader grew from {before_mib:.0} to {peak_mib:.0} MiB"
@@ -149,7 +151,7 @@ fn run_flood(flood: Flood) {
             node.check_alive()?;
         }
         ensure!(slowest < OTHER_TASK_TIME_MAX, "another namespace's task took {slowest:?}");
-        ensure!(peak_mib < MEMORY_GROWTH_MAX * before_mib, "the leader takes {peak_mib:.0} MiB");
+        ensure!(growth_mib < MEMORY_GROWTH_MIB_MAX, "the leader has grown by {growth_mib:.0} MiB");
         ensure!(free_mib_min < FLOODED_FREE_MIB_MAX, "the flood has hardly written anything");
         Ok(())
     });
