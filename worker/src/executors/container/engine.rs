@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
+use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum as Status,
@@ -19,7 +20,6 @@ use bollard::query_parameters::{
     CreateContainerOptionsBuilder, CreateImageOptionsBuilder, InspectImageOptions,
     RemoveContainerOptionsBuilder, StopContainerOptionsBuilder,
 };
-use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::StreamExt;
 use sched_core::text::format_error_chain;
 use tokio::time::{Instant, sleep};
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 use super::registry::credentials;
 
 /// Timeout of a request. On a busy machine, an engine needs seconds to create a container.
-const RESPONSE_TIMEOUT_S: u64 = 60;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Delay before a request to the container engine is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
@@ -134,8 +134,11 @@ impl Engine {
         let path = socket.to_str().ok_or_else(|| {
             EngineError::Refused("the path of its socket is not UTF-8".to_owned())
         })?;
-        let docker = Docker::connect_with_unix(path, RESPONSE_TIMEOUT_S, API_DEFAULT_VERSION)?;
-        Ok(Self { docker, socket: socket.to_owned() })
+
+        // Requests name no version of the API, so each engine uses its own. Since bollard 0.22,
+        // `connect_with_unix` names one, and Docker refuses a version that is newer than its own.
+        let docker = Docker::connect_with_host(&format!("unix://{path}"))?;
+        Ok(Self { docker: docker.with_timeout(RESPONSE_TIMEOUT), socket: socket.to_owned() })
     }
 
     /// Returns whether `image` is already present on this machine.
@@ -314,8 +317,27 @@ fn with_default_tag(image: &str) -> String {
 #[cfg(test)]
 mod tests {
     use bollard::models::ContainerState;
+    use tokio::io::{AsyncBufReadExt as _, BufReader};
+    use tokio::net::UnixListener;
 
     use super::*;
+
+    #[tokio::test]
+    async fn requests_name_no_version_of_the_api() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("engine");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let engine = Engine::connect(&socket).unwrap();
+
+        let read_request_line = async {
+            let (stream, _) = listener.accept().await.unwrap();
+            BufReader::new(stream).lines().next_line().await.unwrap()
+        };
+        let (_, line) = tokio::join!(engine.inspect("job"), read_request_line);
+
+        let line = line.unwrap();
+        assert!(line.starts_with("GET /containers/job/json"), "{line}");
+    }
 
     #[test]
     fn container_without_start_time_counts_as_created() {
