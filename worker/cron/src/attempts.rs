@@ -4,6 +4,7 @@
 //! worker deletes it once the cluster has recorded the end. If no worker does, the stand-in
 //! keeps the folder within its limits.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -15,10 +16,10 @@ pub use sched_supervisor::{AttemptFile, ProcessEnd};
 use serde::{Deserialize, Serialize};
 
 use crate::paths::create_private_folder;
-use crate::{LineId, Paths};
+use crate::{Line, LineId, Paths};
 
 /// Limits of the folder. Forty lines fill it in about a month, if each is due every hour.
-const FILES_MAX: usize = 30_000;
+const FILES_MAX: u64 = 30_000;
 const BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// Number of names that are tried for a start whose name is taken.
@@ -228,41 +229,75 @@ fn is_file_of_running_job(paths: &Paths, name: &AttemptName) -> bool {
 /// Deletes files of ended jobs, until the folder is within its limits. Returns how many were
 /// deleted.
 ///
-/// The oldest files give way to the limit of their number. The largest files give way to the limit
-/// of their size, so that one job's output does not erase the history of the others.
-pub(crate) fn prune(paths: &Paths) -> io::Result<usize> {
-    prune_to(paths, FILES_MAX, BYTES_MAX)
+/// The users with the most give way first. Among one user's files, the oldest give way to the limit
+/// of their number. The largest give way to the limit of their size, so that one job's output does
+/// not erase the history of the others.
+pub(crate) fn prune(paths: &Paths, lines: &[Line]) -> io::Result<usize> {
+    prune_to(paths, lines, FILES_MAX, BYTES_MAX)
 }
 
-fn prune_to(paths: &Paths, files_max: usize, bytes_max: u64) -> io::Result<usize> {
+/// An attempt file, as it counts towards the limits.
+struct StoredFile<'a> {
+    name: AttemptName,
+    /// The user of its line. Timers and deleted lines have none, and count as one user.
+    user: Option<&'a str>,
+    bytes: u64,
+}
+
+fn prune_to(paths: &Paths, lines: &[Line], files_max: u64, bytes_max: u64) -> io::Result<usize> {
     const BLOCK_BYTES: u64 = 512;
 
+    let users: BTreeMap<_, _> = lines.iter().map(|line| (line.id, line.user.as_str())).collect();
     let mut files = Vec::new();
     for name in list(paths)?.into_iter().rev() {
         if let Ok(metadata) = name.path(paths).metadata() {
-            files.push((metadata.blocks() * BLOCK_BYTES, name));
+            let user = users.get(&name.line).copied();
+            files.push(StoredFile { name, user, bytes: metadata.blocks() * BLOCK_BYTES });
         }
     }
-    let mut surplus = files.split_off(files.len().min(files_max));
+    let mut surplus = take_surplus(&mut files, files_max, |_| 1);
 
-    // The sort is stable, so among files of one size the newest stay.
-    files.sort_by_key(|(bytes, _)| *bytes);
-    let mut total_bytes = 0;
-    for (bytes, name) in files {
-        total_bytes += bytes;
-        if total_bytes > bytes_max {
-            surplus.push((bytes, name));
-        }
-    }
+    // The sort is stable, so among a user's files of one size the newest stay.
+    files.sort_by_key(|file| file.bytes);
+    surplus.extend(take_surplus(&mut files, bytes_max, |file| file.bytes));
 
     let mut deleted = 0;
-    for (_, name) in surplus {
-        if !is_file_of_running_job(paths, &name) {
-            fs::remove_file(name.path(paths))?;
+    for file in surplus {
+        if !is_file_of_running_job(paths, &file.name) {
+            fs::remove_file(file.name.path(paths))?;
             deleted += 1;
         }
     }
     Ok(deleted)
+}
+
+/// Takes the last files of the users whose files cost most, until the rest costs at most `limit`.
+fn take_surplus<'a>(
+    files: &mut Vec<StoredFile<'a>>,
+    limit: u64,
+    cost: fn(&StoredFile<'_>) -> u64,
+) -> Vec<StoredFile<'a>> {
+    // The rank of a file is the cost of its user's files up to that one.
+    let mut costs_of_users = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for file in files.drain(..) {
+        let rank = costs_of_users.entry(file.user).or_insert(0);
+        *rank += cost(&file);
+        ranked.push((*rank, file));
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+
+    let mut total = 0;
+    let mut surplus = Vec::new();
+    for (_, file) in ranked {
+        total += cost(&file);
+        if total <= limit {
+            files.push(file);
+        } else {
+            surplus.push(file);
+        }
+    }
+    surplus
 }
 
 #[cfg(test)]
@@ -296,11 +331,35 @@ mod tests {
             create(&paths, &due(at_ms), b"record").unwrap();
         }
 
-        assert_eq!(prune_to(&paths, 3, u64::MAX).unwrap(), 1);
+        assert_eq!(prune_to(&paths, &[], 3, u64::MAX).unwrap(), 1);
         assert_eq!(list(&paths).unwrap(), [due(10), due(100), due(1000)]);
 
         due(100).open(&paths).unwrap().append_output(&[b'x'; 200_000]);
-        assert_eq!(prune_to(&paths, 3, 100_000).unwrap(), 1);
+        assert_eq!(prune_to(&paths, &[], 3, 100_000).unwrap(), 1);
         assert_eq!(list(&paths).unwrap(), [due(10), due(1000)]);
+    }
+
+    #[test]
+    fn files_of_one_user_push_out_none_of_a_user_with_fewer() {
+        let line = |id, user: &str| Line { id: LineId(id), user: user.into(), ..Line::default() };
+        let lines = [line(1, "root"), line(2, "ann"), line(3, "ann")];
+        let start = |at_ms, id| AttemptName { line: LineId(id), ..due(at_ms) };
+
+        for (files_max, bytes_max) in [(3, u64::MAX), (u64::MAX, 360_000)] {
+            let root = tempfile::tempdir().unwrap();
+            let paths = Paths::below(root.path());
+            let store = |name: &AttemptName, output_bytes| {
+                create(&paths, name, b"record").unwrap().append_output(&vec![b'x'; output_bytes]);
+            };
+
+            // The file of root is both the oldest and the largest.
+            store(&start(1, 1), 120_000);
+            for (at_ms, id) in [(2, 2), (3, 3), (4, 2), (5, 3)] {
+                store(&start(at_ms, id), 100_000);
+            }
+
+            prune_to(&paths, &lines, files_max, bytes_max).unwrap();
+            assert_eq!(list(&paths).unwrap(), [start(1, 1), start(4, 2), start(5, 3)]);
+        }
     }
 }

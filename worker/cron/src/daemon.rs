@@ -288,7 +288,7 @@ impl Daemon {
         }
 
         if self.rounds.is_multiple_of(PRUNE_INTERVAL_MINUTES) {
-            match attempts::prune(&self.paths) {
+            match attempts::prune(&self.paths, &self.inventory.lines) {
                 Ok(0) => {}
                 Ok(count) => {
                     let detail = format!("no worker has reported {count} starts; records deleted");
