@@ -24,7 +24,7 @@ const FILTER_FIELD: &str = "show";
 
 /// Value and label of each tab. The node has an index for each of these filters.
 const FILTER_TABS: [(&str, &str); 9] = [
-    ("", "All"),
+    ("", "Named"),
     ("failing", "Failing"),
     ("running", "Running or waiting"),
     ("paused", "Paused"),
@@ -51,8 +51,6 @@ struct Page {
     rows: Vec<TaskRow>,
     has_hosts: bool,
     has_exact_count: bool,
-    /// Whether the cluster may have tasks that this tab leaves out because they have no name.
-    may_omit_unnamed_tasks: bool,
     all_count: String,
     more: Html,
 }
@@ -78,7 +76,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
         reply = request.read_local(list_request(&fields)).await?;
     }
 
-    // Only the tab "All" puts failing tasks first; the other tabs have orders of their own. Sorting
+    // Only the tab "Named" puts failing tasks first; the others have orders of their own. Sorting
     // by a column is stable, so failing tasks also come first for each host.
     let sorting = Sorting::new("tasks", &fields);
     if !fields.has("show") {
@@ -119,7 +117,6 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
         rows,
         has_hosts: reply.tasks.iter().any(|task| task.host().is_some()),
         has_exact_count: total.is_some(),
-        may_omit_unnamed_tasks: !fields.has("show") && (status.counts_hidden || status.tasks > 0),
         all_count: match total {
             Some(total) => format_number(total),
             None => format!("the first {}", format_number(tasks_max)),
