@@ -29,10 +29,6 @@ impl TestNode {
         self.call(trigger_request(id, Vec::new())).await.unwrap();
         self.wait_run(id, number).await
     }
-
-    async fn task_details(&self, id: u64) -> v1::GetTaskReply {
-        self.call(v1::GetTaskRequest { task: task_ref(id) }).await.unwrap()
-    }
 }
 
 /// Returns the value that a policy got from the cluster.

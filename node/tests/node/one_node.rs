@@ -73,9 +73,12 @@ impl TestNode {
         reply.map(|reply| reply.into_inner())
     }
 
+    pub(crate) async fn task_details(&self, id: u64) -> v1::GetTaskReply {
+        self.call(v1::GetTaskRequest { task: task_ref(id) }).await.unwrap()
+    }
+
     pub(crate) async fn task(&self, id: u64) -> v1::Task {
-        let request = v1::GetTaskRequest { task: task_ref(id) };
-        self.call(request).await.unwrap().task.unwrap()
+        self.task_details(id).await.task.unwrap()
     }
 
     pub(crate) async fn list_tasks(&self) -> Vec<v1::Task> {

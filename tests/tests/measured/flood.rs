@@ -35,9 +35,10 @@ const VALUE_BYTES: usize = 64_000;
 /// Longest time from the submission of another namespace's task until its end.
 const OTHER_TASK_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// How much the leader's memory may grow: the default of its setting `memory`. A factor would
-/// depend on the build, because a new node holds little besides its own code.
-const MEMORY_GROWTH_MIB_MAX: f64 = 160.0;
+/// The nodes' setting `memory`, which limits their caches and write buffers. A flood fills those,
+/// and all of the leader's growth must stay below this figure. A factor would depend on the build,
+/// because a new node holds little besides its own code.
+const MEMORY_MIB: f64 = 160.0;
 
 /// A disk with more free space than this holds little besides the ballast.
 const FLOODED_FREE_MIB_MAX: u64 = 920;
@@ -125,7 +126,8 @@ fn run_flood(flood: Flood) {
             site.data = Some(disk.0.join("data"));
             disks.push(disk);
         }
-        cluster.add_initial_nodes(Plan::empty().with_sites(sites))?;
+        let plan = Plan::empty().with_option("--memory", &format!("{MEMORY_MIB}M"));
+        cluster.add_initial_nodes(plan.with_sites(sites))?;
         cluster.start_all().await?;
         cluster.run_sample_task().await?;
 
@@ -151,7 +153,7 @@ fn run_flood(flood: Flood) {
             node.check_alive()?;
         }
         ensure!(slowest < OTHER_TASK_TIME_MAX, "another namespace's task took {slowest:?}");
-        ensure!(growth_mib < MEMORY_GROWTH_MIB_MAX, "the leader has grown by {growth_mib:.0} MiB");
+        ensure!(growth_mib < MEMORY_MIB, "the leader has grown by {growth_mib:.0} MiB");
         ensure!(free_mib_min < FLOODED_FREE_MIB_MAX, "the flood has hardly written anything");
         Ok(())
     });
