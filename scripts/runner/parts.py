@@ -1,10 +1,14 @@
 """The parts of `make prove`. Each comes after the parts that it needs."""
 
+import os
 from dataclasses import dataclass, field, replace
 from datetime import date
 
 #: Time limit of a part. A part that needs longer fails, and should be split.
 MINUTES_MAX = 20
+#: How many times as long a part may take if it only compiles. The build with
+#: profile-guided optimisation takes about an hour on two cores.
+COMPILING_FACTOR = 9
 
 #: The sources of the programs. A change here makes `build` stale. Other parts become
 #: stale only if the programs then differ.
@@ -35,8 +39,8 @@ class Part:
     tests_programs: bool = True
     #: Whether it needs the whole machine.
     is_alone: bool = False
-    #: Whether it only compiles. It then has no time limit: the machine's speed decides
-    #: how long it takes, and cargo keeps its progress through an interruption.
+    #: Whether it only compiles. Its time limit is then generous, because the machine's
+    #: speed decides how long it takes, and it cannot be split.
     only_compiles: bool = False
     #: Parts that must pass before this part starts, apart from `build`.
     after: list[str] = field(default_factory=list)
@@ -187,6 +191,8 @@ PARTS = [
         tests_programs=False,
         is_alone=True,
         only_compiles=True,
+        # A rehearsal with PGO=0 must not count as a proof of the release.
+        environment={"PGO": os.environ.get("PGO", "1")},
     ),
     Part(
         "optimised-tests",

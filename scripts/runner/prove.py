@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from . import REPOSITORY, RunnerError
-from .parts import MINUTES_MAX, PARTS, Part
+from .parts import COMPILING_FACTOR, MINUTES_MAX, PARTS, Part
 from .records import BUILD, PROGRAMS_FOLDER, Record, Records, Status
 
 PARTS_AT_A_TIME = 2
@@ -67,11 +67,14 @@ class RunningPart:
     def poll(self, seconds_max: float) -> Record | None:
         """Returns the record once the part has ended.
 
-        Stops the part after `seconds_max`, unless it only compiles.
+        Stops the part after `seconds_max`, or a multiple of that if it only compiles.
         """
+        if self.part.only_compiles:
+            seconds_max *= COMPILING_FACTOR
+
         seconds = time.monotonic() - self._started
         if self._process.poll() is None:
-            if seconds < seconds_max or self.part.only_compiles:
+            if seconds < seconds_max:
                 return None
             self.stop()
             return self._record(False, seconds, "stopped at its time limit")

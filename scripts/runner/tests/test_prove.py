@@ -4,10 +4,12 @@ import io
 import re
 import subprocess
 import tempfile
+import time
 import unittest
 from contextlib import redirect_stdout
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 from runner import REPOSITORY, RunnerError, rust
 from runner.libraries import PYTEST_SUITES
@@ -122,12 +124,14 @@ class ProveTest(unittest.TestCase):
         self.prove(seconds_max=0)
         self.assertEqual(self.statuses(), "failed")
 
-    def test_part_that_only_compiles_has_no_time_limit(self) -> None:
+    def test_part_that_only_compiles_has_a_longer_time_limit(self) -> None:
         part = shell_part("build", "exec sleep 600", ["source"], only_compiles=True)
         running = RunningPart(part, self.top, Records(self.top, [part]), seed=1)
         self.addCleanup(running.stop)
 
-        self.assertIsNone(running.poll(seconds_max=0))
+        with mock.patch("time.monotonic", return_value=time.monotonic() + 200):
+            self.assertIsNone(running.poll(seconds_max=100))
+            self.assertIsNotNone(running.poll(seconds_max=10))
 
     def test_interrupted_call_keeps_the_parts_that_have_passed(self) -> None:
         script = "[ -e once ] || { touch once; kill -INT $PPID; exec sleep 600; }"
