@@ -115,7 +115,8 @@ struct ReadyListPartition {
 /// Partitions that take their turns together.
 #[derive(Default)]
 struct Line {
-    last_turn: Turn,
+    /// Its last turn, or the arrival of a later run at the head of one of its partitions.
+    place: Turn,
     partition_count: usize,
 }
 
@@ -125,9 +126,9 @@ pub(super) struct PlannedAssignment {
     place: ReadyPosition,
 }
 
-/// Orders the partitions within a namespace: by priority, then by last turn or else the due time of
-/// the first run (earliest first), then by class. The partition with the greatest rank is served
-/// first.
+/// Orders the partitions within a namespace: by priority, then by the place of their line or else
+/// the due time of the first run (earliest first), then by that run. The partition with the
+/// greatest rank is served first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct PartitionRank {
     priority: i8,
@@ -364,7 +365,7 @@ impl ReadyList {
         let mut candidates = Candidates::default();
         for id in std::mem::take(&mut self.changed) {
             if let Some(part) = self.parts.get(&id) {
-                candidates.push(self.rank(id, part), part);
+                candidates.push(rank_partition(&mut self.lines, id, part), part);
             }
         }
 
@@ -372,13 +373,14 @@ impl ReadyList {
         while plan.has_space()
             && let Some(rank) = candidates.pop(slots)
         {
-            // Another partition of its line may have had a turn since this one was ranked.
+            // Another partition may have moved its line back since this one was ranked.
             let id = rank.partition_id();
-            if let Some(part) = self.parts.get(&id)
-                && self.rank(id, part) != rank
-            {
-                candidates.push(self.rank(id, part), part);
-                continue;
+            if let Some(part) = self.parts.get(&id) {
+                let current_rank = rank_partition(&mut self.lines, id, part);
+                if current_rank != rank {
+                    candidates.push(current_rank, part);
+                    continue;
+                }
             }
 
             let outcome = self.plan_step(view, slots, id, &mut plan)?;
@@ -390,7 +392,7 @@ impl ReadyList {
             match self.parts.get(&id) {
                 Some(part) if part.head != SORT_KEY_MAX => {
                     self.latest_turn.latest_due = self.latest_turn.latest_due.max(part.head.due);
-                    candidates.push(self.rank(id, part), part);
+                    candidates.push(rank_partition(&mut self.lines, id, part), part);
                 }
                 _ => self.remove_partition(id),
             }
@@ -402,21 +404,6 @@ impl ReadyList {
         self.has_hit_limit = !self.changed.is_empty();
 
         Ok(plan.assignments)
-    }
-
-    fn rank(&self, id: PartitionId, part: &ReadyListPartition) -> PartitionRank {
-        // A line can outlive its runs, if one of its partitions has no worker. Its last turn must
-        // not let a newer run pass those that were ready before.
-        let arrival = Turn { latest_due: part.head.due, serial_number: 0 };
-        let line = part.line.and_then(|line| self.lines.get(&line));
-        let turn = line.map_or(arrival, |line| line.last_turn.max(arrival));
-
-        PartitionRank {
-            priority: id.priority,
-            turn: Reverse(turn),
-            head: Reverse(part.head),
-            class: id.class,
-        }
     }
 
     /// Reserves a slot for the first run of a partition. If that run is not known yet, it reads the
@@ -484,7 +471,7 @@ impl ReadyList {
 
         self.latest_turn.serial_number += 1;
         if let Some(line) = part.line.and_then(|line| self.lines.get_mut(&line)) {
-            line.last_turn = self.latest_turn;
+            line.place = self.latest_turn;
         }
         Ok(StepOutcome::Advanced)
     }
@@ -596,6 +583,34 @@ impl ReadyList {
                 line.remove();
             }
         }
+    }
+}
+
+/// Returns the rank of a partition. Moves its line back, if the partition's first run has arrived
+/// after the line's last turn.
+///
+/// All partitions of a line rank by the line's place, so that the turns of their calls decide among
+/// them. A call that started before its turn would advance the time of its rotation, and the next
+/// new group key would wait for all calls in between.
+fn rank_partition(
+    lines: &mut HashMap<u64, Line>,
+    id: PartitionId,
+    part: &ReadyListPartition,
+) -> PartitionRank {
+    let mut turn = Turn { latest_due: part.head.due, serial_number: 0 };
+
+    // A line can outlive its runs, if one of its partitions has no worker. Its last turn must not
+    // let a newer run pass those that were ready before.
+    if let Some(line) = part.line.and_then(|line| lines.get_mut(&line)) {
+        line.place = line.place.max(turn);
+        turn = line.place;
+    }
+
+    PartitionRank {
+        priority: id.priority,
+        turn: Reverse(turn),
+        head: Reverse(part.head),
+        class: id.class,
     }
 }
 

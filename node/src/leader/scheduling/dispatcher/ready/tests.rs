@@ -3,8 +3,10 @@ use std::sync::Arc;
 
 use sched_core::LeaderHint;
 use sched_core::access::{AllowList, NamespaceRules};
-use sched_core::command::{AccessChange, Command, CommandWithOrigin};
+use sched_core::command::{AccessChange, Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, SessionId, TaskRef};
+use sched_core::jobs::{APP_LABEL, NAMESPACE_LABEL, Release, ReleaseId, VERSION_LABEL};
+use sched_core::run::{RunResult, Verdict};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{MemTables, Pair};
 use sched_core::task::{DeliveryGuarantee, EncodedAction, NextRun, Policy, TaskSpec};
@@ -12,7 +14,7 @@ use sched_core::task::{DeliveryGuarantee, EncodedAction, NextRun, Policy, TaskSp
 use super::*;
 use crate::leader::workers::link::Link;
 use crate::leader::workers::registry::{SessionParams, WorkerRegistry};
-use crate::testing::{calls_command, submit_command};
+use crate::testing::{calls_command, session_open_command, submit_command};
 
 /// Tables, workers and the index, without a log.
 struct Leader {
@@ -63,11 +65,15 @@ impl Leader {
     }
 
     fn with_prefetch(slots: u32, prefetch: u32) -> Self {
+        Self::with_worker(slots, prefetch, BTreeMap::new())
+    }
+
+    fn with_worker(slots: u32, prefetch: u32, labels: BTreeMap<String, String>) -> Self {
         let registry = WorkerRegistry::load(&MemTables::new(), Arc::default()).unwrap();
         let opened = SessionParams {
             worker: "w".into(),
             journal: 1,
-            labels: BTreeMap::new(),
+            labels,
             slots,
             prefetch,
             queues: ["a", "b"].map(str::to_owned).into(),
@@ -100,7 +106,7 @@ impl Leader {
         self.apply(submit_command(spec, policy, NextRun::At(now)));
     }
 
-    fn apply(&mut self, command: Command) {
+    fn apply(&mut self, command: Command) -> Reply {
         let now = Timestamp::from_millis(self.index as i64);
         let outcome = self
             .tables
@@ -113,6 +119,7 @@ impl Leader {
                 self.list.add(place);
             }
         }
+        outcome.reply.unwrap()
     }
 
     fn submit(&mut self, queue: &str, priority: i8) {
@@ -318,6 +325,61 @@ fn queues_take_turns_for_a_single_slot_also_under_a_new_leader() {
             leader.free_slot(next);
         }
     }
+}
+
+/// Returns the command that makes one call of the job `shop.send` for each group key.
+fn keyed_calls_command(group_keys: &[&str]) -> Command {
+    let mut command = calls_command("shop.send", &[], group_keys.len(), 1);
+    let Command::Enqueue { calls, .. } = &mut command else { unreachable!() };
+
+    for (call, group_key) in calls.iter_mut().zip(group_keys) {
+        call.options.group_key = Some((*group_key).to_owned());
+    }
+    command
+}
+
+/// Returns a leader with the published job `shop.send`, and a stored session that may run it.
+fn leader_with_job() -> (Leader, SessionId) {
+    let pairs = [(NAMESPACE_LABEL, "default"), (APP_LABEL, "shop"), (VERSION_LABEL, "1")];
+    let release_labels = BTreeMap::from(pairs.map(|(name, value)| (name.into(), value.into())));
+    let mut leader = Leader::with_worker(9, 0, release_labels.clone());
+
+    let Command::Enqueue { mut new_jobs, .. } = keyed_calls_command(&[]) else { unreachable!() };
+    let (spec, policy) = new_jobs.remove(0);
+    leader.apply(submit_command(spec, policy, NextRun::Never));
+
+    let task = TaskRef::Id(TaskId(1));
+    let id = ReleaseId::of_worker(&release_labels).unwrap();
+    let add = Some(Release { id, definition: 0, since: Timestamp::EPOCH });
+    leader.apply(Command::Publish { task, add, remove: Vec::new(), policy: None, retires: false });
+
+    let mut open = session_open_command();
+    let Command::SessionOpen { labels, queues, .. } = &mut open else { unreachable!() };
+    *labels = release_labels;
+    queues.insert("a".to_owned());
+    let Reply::Session { id: session, .. } = leader.apply(open) else { unreachable!() };
+    (leader, session)
+}
+
+#[test]
+fn call_that_comes_back_waits_for_its_turn_although_it_was_due_first() {
+    let (mut leader, session) = leader_with_job();
+    leader.apply(keyed_calls_command(&["ann"]));
+
+    let run = RunId::new(TaskId(1), 1);
+    let items = vec![AssignItem::new(run, session)];
+    let Reply::Assigned(tokens) = leader.apply(Command::Assign { items }) else { unreachable!() };
+
+    // The first call returns behind these. It avoids its worker, and so has its own partition.
+    leader.apply(keyed_calls_command(&["ann", "ann", "bob"]));
+    let token = tokens[0].unwrap();
+    let verdict = Verdict::Lost { reason: "killed".to_owned() };
+    let result = Box::new(RunResult::new(verdict, Timestamp::EPOCH, Timestamp::EPOCH));
+    leader.apply(Command::Complete { run, token, session, position: None, result });
+    assert_eq!(leader.list.parts.len(), 2);
+
+    let numbers: Vec<_> = leader.plan().iter().map(|planned| planned.item.run.number).collect();
+    assert_eq!(numbers, [2, 4, 3, 1]);
 }
 
 #[test]
